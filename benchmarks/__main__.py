@@ -30,6 +30,7 @@ MODULES = {
     "config-wait": "config_wait",
     "database": "database",
     "failover": "failover",
+    "followers": "followers",
     "footprint": "footprint",
     "growth": "growth",
     "isolated-tests": "isolated_tests",

@@ -14,7 +14,7 @@ Invariant: a run that an operator triggers is one more run. It does not change w
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -22,11 +22,15 @@ import msgspec
 
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, put_op
+from jobguard.jobs.policy import suggest
 from jobguard.observe import schedules as list
+from jobguard.observe.facts.runs import FILTERS, Run
+from jobguard.observe.facts.runs import runs as read_runs
 from jobguard.observe.facts.schedules import defined, no_such_job
 from jobguard.observe.facts.schedules import schedule as read_schedule
 from jobguard.observe.facts.skipped_runs import SkippedRuns, skipped_by_pause
 from jobguard.observe.ids import occurrence_of, run_id
+from jobguard.observe.paging import Page
 from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
 from jobguard.operate.await_run import RunFailed, StillRunning, wait_for
@@ -74,11 +78,49 @@ __all__ = [
     "preview_backfill",
     "remove",
     "resume",
+    "runs",
     "skipped_by_pause",
     "take_over",
     "trigger",
     "wait_for",
 ]
+
+
+def runs(
+    client: Client,
+    job: str | None = None,
+    *,
+    containing: str | None = None,
+    verdict: str | Iterable[str] | None = None,
+    since: datetime | None = None,
+    until: datetime | None = None,
+    limit: int = 50,
+    cursor: str | None = None,
+) -> Page[Run]:
+    """Return a page of runs, as `jobguard runs list` does. The first page has all that have not ended.
+
+    The runs are in `items`. For the next page, pass its `next_cursor`. Raises NotFound for an unknown job.
+    """
+    verdicts = [verdict] if isinstance(verdict, str) else [*(verdict or ())]
+    if unknown := [name for name in verdicts if name not in FILTERS]:
+        raise ConfigurationError(f"there is no verdict {unknown[0]!r}; {suggest(str(unknown[0]), FILTERS)}")
+    if any(moment and not (isinstance(moment, datetime) and moment.tzinfo) for moment in (since, until)):
+        raise ConfigurationError("since and until must be datetimes with a time zone")
+    if limit < 1:
+        raise ConfigurationError("limit must be at least 1")
+    page = read_runs(
+        client,
+        job=job,
+        verdict=verdicts,
+        since=since,
+        until=until,
+        limit=limit,
+        containing=containing,
+        cursor=cursor,
+    )
+    if job and not page.items and not read_runs(client, job=job, limit=1).items:
+        read_schedule(client, job)
+    return page
 
 
 def pause(

@@ -23,6 +23,7 @@ class Quiet(Enum):
     ALERT_AFTER = "No alarm, because alert_after tolerates these bad runs."
     REPLACED = "No alarm, because a newer run follows."
     ROUTINE = "No alarm, because the job has recovered from such failures before."
+    BEHIND_OTHER = "No alarm of its own, because the job that it waits for has one."
     HELD = "No alarm, because a deploy may restart the beats or the broker in its hold."
     NO_JOBS = "No alarm, because there are no jobs yet."
 

@@ -104,6 +104,8 @@ def _print_job(job: observe.JobOverview, health: JobHealth, about_alarm: str) ->
         "task": schedule.task,
         "times": _times(schedule),
         "due next": _due_next(schedule),
+        "next run": job.fires[0].note if job.fires else "",
+        "followed by": ", ".join(health.followers),
         "delay": delay_text(schedule),
         "from": _origin(schedule),
         "policy": _policy(schedule),
@@ -141,6 +143,7 @@ def _policy(schedule: observe.Schedule) -> str:
         name: "fail unless resumable" if (name, value) == ("on_lost", None) else value
         for name, value in schedule.policy.items()
     }
+    policy["after"] = " and ".join(policy.get("after", ())) or None
     return ", ".join(f"{name}={value}" for name, value in policy.items() if value is not None)
 
 

@@ -97,3 +97,6 @@ def about_options(function: Callable[..., None]) -> Callable[..., None]:
     for option in reversed(ABOUT_OPTIONS):
         run = option(run)
     return run
+
+
+NO_AFTER = click.option("--no-after", is_flag=True, help="Do not wait for the jobs in the policy after.")

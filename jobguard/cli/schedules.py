@@ -30,6 +30,7 @@ from jobguard.cli.command import (
     warn,
 )
 from jobguard.cli.jobs import delay_text, jobs
+from jobguard.cli.options import NO_AFTER
 from jobguard.cli.schedule_options import Changing, definition_command, read_duration, read_end, read_moment
 from jobguard.errors import ConfigurationError
 from jobguard.hosts.crontab.convert import Daemon, converted, count_not_converted
@@ -390,9 +391,16 @@ def trigger(call: Invocation, job: str, wait: bool, timeout: timedelta | None, r
 @click.option(
     "--confirm", type=click.IntRange(1), metavar="COUNT", help="Run them, if there are still this many."
 )
+@NO_AFTER
 @REASON
 def backfill(
-    call: Invocation, job: str, start: datetime, end: datetime, confirm: int | None, reason: str
+    call: Invocation,
+    job: str,
+    start: datetime,
+    end: datetime,
+    confirm: int | None,
+    no_after: bool,
+    reason: str,
 ) -> None:
     """Run a job for each time of its schedule in a past window, whether or not it ran then.
 
@@ -402,7 +410,9 @@ def backfill(
         window = operations.preview_backfill(call.client, job, start, end)
         call.answer(window, lambda: _print_window(window))
         return
-    planned = operations.backfill(call.client, job, start, end, count=confirm, actor=by_cli(reason))
+    planned = operations.backfill(
+        call.client, job, start, end, count=confirm, actor=by_cli(reason), no_after=no_after
+    )
     call.answer(
         {"job": job, "planned": [run.nominal for run in planned]},
         f"{len(planned)} runs of {job} are planned.",

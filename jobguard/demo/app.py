@@ -1,4 +1,4 @@
-"""The Celery app of the demonstration: a digest, a job that fans out, and the two lines that add jobguard.
+"""The Celery app of the demonstration: a digest, a fan-out, a night, and the two lines that add jobguard.
 
 It looks like a user's own module, so it imports neither the store nor the web UI.
 """
@@ -23,12 +23,17 @@ app = Celery("jobguard_demo", broker=os.environ.get("JOBGUARD_DEMO_BROKER", "red
 app.conf.beat_schedule = {
     "digest": {"task": "send_digest", "schedule": float(os.environ.get("JOBGUARD_DEMO_PERIOD", "10"))},
     "reminders": {"task": "send_reminders", "schedule": 25},
+    # A night lasts a minute here. All three jobs are due at once, and the policy `after` puts them in order.
+    **{job: {"task": "close_the_books", "schedule": 60} for job in ("billing", "invoices", "report")},
 }
 # The digest fences its writes. So two runs may overlap, and a run may be repeated even if it is lost before
 # its first checkpoint. Every run of the last minute is caught up, however long no beat led.
 app.conf.jobguard_jobs = {
     "digest": {"on_lost": {"rerun": 5}, "overlap": "allow", "catch_up": {"all": 10}, "start_deadline": 60},
     "reminders": {"on_lost": "rerun", "subtasks_timeout": 30},
+    "billing": {"on_lost": "rerun"},
+    "invoices": {"on_lost": "rerun", "after": ["billing"]},
+    "report": {"on_lost": "rerun", "after": ["invoices"]},
 }
 # By default, Redis keeps the messages of a killed worker for an hour before it delivers them again.
 app.conf.broker_transport_options = {"visibility_timeout": 8}
@@ -86,6 +91,11 @@ def send_reminders() -> None:
 def send_reminder(user: int) -> None:
     # This stands for a slow mail server.
     time.sleep(0.4)
+
+
+@app.task(name="close_the_books")  # type: ignore[untyped-decorator]
+def close_the_books() -> None:
+    time.sleep(1.0)
 
 
 @cache

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 
 from celery import Celery
 
@@ -34,6 +35,7 @@ from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
 from jobguard.runs.records.schedule import Cursor
 
 JOB = "digest"
+NIGHT = ("billing", "invoices", "report")
 NEW_SENDER = "weekly@example.org"
 # Outside Linux, the killed worker stays listed and never confirms a change, so this wait runs out.
 _READERS_S = 2.0
@@ -98,6 +100,7 @@ class Scenario:
         self.change_the_sender()
         self.say("step 7: a lock is stuck, and an operator releases it by REST")
         release_a_stuck_lock(self.system, self.client, self.say)
+        self.show_a_night()
         self.say("the end: the beats stop, and the open runs finish")
         for beat in BEATS:
             os.kill(self.system.processes[beat].pid, signal.SIGTERM)
@@ -178,6 +181,19 @@ class Scenario:
             self.say(f"        an operator dismisses {processes(dismissed)}, which step 3 has killed")
         self.until(lambda: observe.config_status(self.client, JOB).is_applied or None, "all readers' reports")
         self.digest_after(datetime.now(UTC))
+
+    def show_a_night(self) -> None:
+        self.say("step 8: meanwhile, three jobs were due at once, and each has waited for the one before")
+        report = self.until(
+            lambda: observe.runs(self.client, job=NIGHT[-1], verdict="ran").items or None, "a night"
+        )
+        due = report[0].nominal_time
+        runs = [observe.run(self.client, observe.run_id(Occurrence(job, due))) for job in NIGHT]
+        for run in runs:
+            self.say(f"        {title(run.occurrence)} ran from {run.started_at:%T} to {run.finished_at:%T}")
+        for first, later in pairwise(runs):
+            if not (first.finished_at and later.started_at and first.finished_at <= later.started_at):
+                raise DemoError(f"{later.job} has started before {first.job} had ended")
 
     # --- what the steps wait for ---
 

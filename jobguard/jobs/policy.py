@@ -6,7 +6,8 @@ To add a policy, add a field to `Policy`, and a row to `docs/policy-reference.md
 
 If it decides about alarms, also give it a field of `About` and a row in `ABOUT`, and declare it in the public
 classes `Definition` and `Schedule`. If workers need it, read it in `celery/task/claiming.py`, before the
-task's body starts. Never add it to `Policy.stored`, because the previous release refuses a new key.
+task's body starts. The previous release refuses a job with a new key in `Policy.stored`. So add it there only
+if that release must not plan the job, and only when it is set.
 """
 
 import re
@@ -24,6 +25,7 @@ import msgspec
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.business_days import BusinessDays
 from jobguard.jobs.host_times import seconds_in
+from jobguard.jobs.order import cycle_in, read_leaders
 from jobguard.jobs.time_zones import zone_called
 from jobguard.jobs.window import in_utc
 
@@ -329,6 +331,9 @@ class Policy:
     spread: float = _policy(0.0, _window)
     """Each run is delayed by up to this many seconds. It is stored next to what `stored` returns."""
 
+    after: tuple[str, ...] = _policy((), read_leaders)
+    """The jobs whose success each run waits for."""
+
     subtasks: str = _policy("report", _one_of("report", "wait", "ignore"))
     """Whether the tasks that a run sends are counted, and whether the run waits until they have ended."""
 
@@ -360,7 +365,7 @@ class Policy:
             "overlap": self.overlap,
             "catch_up": {0: "none", 1: "last"}.get(self.catch_up, {"all": self.catch_up}),
             "start_deadline": self.start_deadline,
-        }
+        } | ({"after": list(self.after)} if self.after else {})
 
 
 STORED_POLICIES = (*Policy().stored(0), "spread")
@@ -373,7 +378,7 @@ def stale_names(jobs: Mapping[str, Mapping[str, Any]], names: Container[str]) ->
 
 
 _UNCHANGED = Policy()
-_OF_ONE_JOB = frozenset({"business_days"})
+_OF_ONE_JOB = frozenset({"after", "business_days"})
 
 
 def policy_of(jobs: Mapping[str, Mapping[str, Any]], name: str) -> Policy:
@@ -385,6 +390,37 @@ def policy_of(jobs: Mapping[str, Mapping[str, Any]], name: str) -> Policy:
         )
     common = _UNCHANGED if name == DEFAULTS else policy_of(jobs, DEFAULTS)
     return chosen(jobs.get(name, {}), common, f"jobguard_jobs[{name!r}]")
+
+
+def check_all(jobs: Mapping[str, Mapping[str, Any]]) -> None:
+    """Raise ConfigurationError for a mistake in `jobguard_jobs`."""
+    policies = {name: policy_of(jobs, name) for name in jobs}
+    if cycle := cycle_in({name: policy.after for name, policy in policies.items()}):
+        order = " after ".join(cycle)
+        raise ConfigurationError(
+            f"jobguard_jobs has jobs that wait for each other: {order}; remove one after"
+        )
+    for name, policy in policies.items():
+        if policy.after and policy.no_quorum != "skip":
+            raise ConfigurationError(
+                f"jobguard_jobs[{name!r}] has after, so it cannot run without the store: set its "
+                'no_quorum to "skip"'
+            )
+
+
+FOR_FOLLOWERS = "for followers"
+"""This takes the place of the default for `subtasks` in a job that others follow."""
+
+
+def policy_in_worker(jobs: Mapping[str, Mapping[str, Any]], name: str) -> Policy:
+    """Return a job's policy, with what its followers need of it."""
+    policy = policy_of(jobs, name)
+    is_followed = any(name in read_leaders(said["after"]) for said in jobs.values() if "after" in said)
+    return (
+        replace(policy, subtasks=FOR_FOLLOWERS)
+        if is_followed and not is_set(jobs, name, "subtasks")
+        else policy
+    )
 
 
 def is_set(jobs: Mapping[str, Mapping[str, Any]], name: str, policy: str) -> bool:

@@ -34,6 +34,7 @@ _LABELS = {
     "catch_up": "After an outage",
     "start_deadline": "Must start within",
     "spread": "Spread over",
+    "after": "Runs after",
 } | {name: row.label for name, row in ABOUT.items()}
 _DST_IN_TEXT = re.compile(r" dst=(\w+)")
 _VALUE_MAX = 300
@@ -100,6 +101,8 @@ def _in_words(schedule: StoredSchedule, name: str) -> str:
             return duration(value) if value else "none"
         case "business_days" if value:
             return str(value.summary)
+        case "after" if value:
+            return ", ".join(value)
         case "disabled":
             return "yes" if value else "no"
     return "none" if value in (None, "") else str(value)

@@ -251,6 +251,24 @@ class Kind(StrEnum):
         "waiting", ADVICE, "", "{job} waits for a worker", "{jobs} wait for a worker",
         fix="{while_waiting}",
     )
+    AWAITS = _job(
+        "awaits", ADVICE, "", "{job} waits for {leader}", "{jobs} wait for {leader}",
+        fix="{unblock}",
+        traits=Trait.OWN_FIGURES,
+    )
+    AWAITS_SUBTASKS = _job(
+        "awaits subtasks", ADVICE, "", "{job} waits for the subtasks of {leader}",
+        several="{jobs} wait for the subtasks of {leader}",
+        fix='nothing, if their work is needed first. Otherwise give {leader} the policy "subtasks": "report"',
+        state="awaits",
+        traits=Trait.OWN_FIGURES,
+    )
+    HELD_BACK = _job(
+        "held back", URGENT, "late", "{job} cannot start without {leader}",
+        several="{jobs} cannot start without {leader}",
+        fix="{unblock}",
+        traits=Trait.OWN_FIGURES,
+    )
     STRANDED = _job(
         "stranded", URGENT, "late", "{job} is late", "{jobs} have lost the message of a retry",
         fix=f"wait for the broker to deliver it again, or abandon the run:{_STOP}\n"
@@ -326,6 +344,13 @@ class Kind(StrEnum):
         "replaced", UNDONE, "", "A run of {job} is undone, and a newer one follows",
         several="Runs of {jobs} are undone, and newer ones follow",
         fix="nothing yet, if the next run does the same work. You get an alarm if the job becomes overdue",
+        state="late",
+        traits=Trait.BAD_RUN | Trait.OWN_FIGURES,
+    )
+    GAVE_UP = _job(
+        "gave up", URGENT, "late", "{job} did not run", "{jobs} did not run",
+        fix="see which run it has waited for, and have that work done:\n  {show}\nthen {again}\n"
+        "add --no-after if that work was done in another way",
         state="late",
         traits=Trait.BAD_RUN | Trait.OWN_FIGURES,
     )
@@ -615,6 +640,14 @@ class Kind(StrEnum):
         fix='if each call must run, remove "wait" and "on_skip" from the task\'s option jobguard',
         check="turns",
     )
+    UNFIT_LEADER = KindRow(
+        "unknown leader", SCHEDULE, UNDONE, "{followers} cannot follow {leader}",
+        text="The policy after names {leader}, but no beat plans a crontab or an interval of that name. So "
+        "each run waits until a person lets it start.",
+        fix="correct the name in jobguard_jobs or remove it, and restart the beats and workers",
+        check="entries",
+        told_by=REPORT,
+    )
     HOLIDAYS_END = KindRow(
         "holidays end", SCHEDULE, ADVICE, "The list of holidays ends this year for {names}",
         text="From January on, only weekends count, so a run may fall on a holiday.",
@@ -763,7 +796,7 @@ WORST = (
 )
 """The problems that are listed before all others, in this order."""
 
-_WORDS = {"well": "healthy", "late": "dropped", "stopped": "no success"}
+_WORDS = {"well": "healthy", "late": "dropped", "stopped": "no success", "awaits": "waiting"}
 
 
 def word_for(state: str) -> str:

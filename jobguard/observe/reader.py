@@ -41,10 +41,10 @@ class ConsistentRead:
 class Reader:
     """Reads the namespace of a client. With `stale`, a single node answers, which needs no leader."""
 
-    def __init__(self, client: Client, stale: bool = False) -> None:
+    def __init__(self, client: Client, stale: bool = False, keys: Keys | None = None) -> None:
         self.client = client
         self.stale = stale
-        self.keys = Keys(client.namespace)
+        self.keys = keys or Keys(client.namespace)
 
     def part(self, *names: str, **options: Any) -> RangeRequest:
         """Ask for all keys of a part of the namespace, such as "workers"."""

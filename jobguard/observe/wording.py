@@ -14,6 +14,7 @@ import msgspec
 
 from jobguard.inputs.excerpts import MARK, first_line
 from jobguard.jobs.time_zones import zone_or_utc
+from jobguard.runs.after import awaited_runs
 from jobguard.runs.records.run import Active, Done, Ground, Open, PresumedLost, Retries, Verdict
 from jobguard.runs.records.schedule import Outage
 from jobguard.runs.recovery import with_send_error
@@ -153,6 +154,9 @@ def why_open(record: Open, phase: Phase, holder: Active | None) -> str:
         error = record.retries.error if record.retries else ""
         why = f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
         return f"{why} Its latest error: {quoted_error(error)}" if error else why
+    if awaited := awaited_runs(record):
+        runs = (f"{job} of {clock(run.nominal)}" if run else job for job, run in awaited.items())
+        return f"Waiting for the success of {', and of '.join(runs)}."
     if record.unguarded:
         unclaimed = f"No guarded worker has claimed {attempt}; {record.unguarded} may have run it"
         return f"{with_send_error(unclaimed, record)}."
@@ -230,6 +234,8 @@ def _because(done: Done, usual_reason: str = "") -> str:
 def _why_skipped(done: Done, zone: str) -> str:
     if blocking := done.run_in_the_way:
         ground, detail = done.read_reason()
+        if ground is Ground.SUPERSEDED:
+            return f"Not started: the run due at {clock(blocking.nominal, zone)} has taken its place."
         how = detail if ground is Ground.IN_THE_WAY else "in its way"
         return f"Not started: the run due at {clock(blocking.nominal, zone)} was {how}."
     if done.until:
@@ -288,7 +294,7 @@ def why_dropped(late: Done, obstacle: str, zone: str) -> str:
 
 def _about_deadline(late: Done, zone: str) -> str:
     """Name a late run's deadline, and what the workers were doing. A verdict may have neither."""
-    if late.deadline is None:
+    if late.deadline is None or late.ground == Ground.AFTER:
         return ""
     allowed = duration((late.deadline - late.nominal).total_seconds())
     workers = f" When it was dropped, {late.workers}." if late.workers else ""

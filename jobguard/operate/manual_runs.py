@@ -38,6 +38,7 @@ from jobguard.observe.reader import Reader
 from jobguard.observe.views.run_in_full import latest_repeat
 from jobguard.operate import backfill_days
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
+from jobguard.operate.followers import following
 from jobguard.operate.schedules import record_at
 from jobguard.runs import claim_endings, host_runs
 from jobguard.runs.keys import Keys, Occurrence, cluster_name, stamp
@@ -103,7 +104,9 @@ def started_by_hand(schedule: StoredSchedule, nominal: datetime, now: datetime, 
 # --- repeat one run -------------------------------------------------------------------------------
 
 
-def next_repeat(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:
+def next_repeat(
+    client: Client, run_id: str, *, actor: Actor, start_over: bool = False, no_after: bool = False
+) -> Occurrence:
     """Start a run again, also if its repeats have gone wrong too. Return a repeat that has not ended.
 
     Raises NotFound if the run is not known, or if its last repeat has succeeded.
@@ -123,12 +126,16 @@ def next_repeat(client: Client, run_id: str, *, actor: Actor, start_over: bool =
             how = "but that did not redo the subtasks that had failed"
         again = f"jobguard runs again {quote(last.job)} {stamp(last.nominal_time)}"
         raise NotFound(f"this run was already repeated, {how}; `{again}` starts it once more")
-    return repeat_of(client, last.id if last else run_id, actor=actor, start_over=start_over)
+    return repeat_of(
+        client, last.id if last else run_id, actor=actor, start_over=start_over, no_after=no_after
+    )
 
 
-def repeat_of(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:
+def repeat_of(
+    client: Client, run_id: str, *, actor: Actor, start_over: bool = False, no_after: bool = False
+) -> Occurrence:
     """Start a run again, or return the run that repeats it already. Raises NotFound if it is not known."""
-    if started := run_again(client, run_id, actor=actor, start_over=start_over):
+    if started := run_again(client, run_id, actor=actor, start_over=start_over, no_after=no_after):
         return started
     keys = Keys(client.namespace)
     repeat = _repeat(occurrence_of(run_id))
@@ -138,13 +145,15 @@ def repeat_of(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
     raise NotFound("this run has not ended yet, or is not known any more")
 
 
-def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence | None:
+def run_again(
+    client: Client, run_id: str, *, actor: Actor, start_over: bool = False, no_after: bool = False
+) -> Occurrence | None:
     """Plan an ended run once more, with the present schedule of its job, even if the job is paused.
 
     A resumable run continues at its last checkpoint, unless it is to `start_over`. Return None if the run was
     started again before, or is not known any more. Raises NotFound if the job is gone, and CannotResume.
 
-    A run that is presumed lost gets that verdict first.
+    A run that is presumed lost gets that verdict first. With `no_after`, the repeat waits for no other job.
     """
     keys = Keys(client.namespace)
     before = occurrence_of(run_id)
@@ -159,6 +168,8 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
         opened = _repeating(schedule.record, _repeat(before).nominal, now, client.cluster_id())
         # The run is not late, although it was due long ago.
         opened = msgspec.structs.replace(opened, not_before=now.replace(microsecond=0))
+        if not no_after:
+            (opened,) = following(client, schedule.record, [opened], now)
         after = opened.occurrence
         unchanged = compare_mod(keys.schedule(before.job), schedule.mod_revision)
         seen = [
@@ -167,13 +178,13 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
             compare_absent(keys.done(after)),
         ]
         writes = [put_op(keys.open(after), encode(opened))]
-        how = ""
+        how = _without_leaders(schedule.record) if no_after else ""
         if not start_over and (last := next(_checkpoints(Reader(client), [before]))):
             if client.txn(seen).succeeded:
                 _check_same_call(client, before, last, schedule.record)
             copy = msgspec.structs.replace(last, lost=0, opened=0)
             writes.append(put_op(keys.checkpoint(after), encode(copy)))
-            how = ", from its last checkpoint"
+            how += ", from its last checkpoint"
         audit = actor.audit(
             "run again", f"schedule {before.job}", before=before.stamp, after=after.stamp + how
         )
@@ -182,6 +193,10 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
         # If these compares hold, only the schedule was changed meanwhile, so try again.
         if not client.txn(seen).succeeded:
             return None
+
+
+def _without_leaders(schedule: StoredSchedule) -> str:
+    return f", without {', '.join(schedule.after)}" if schedule.after else ""
 
 
 def _offer_to_hosts(client: Client, run: Occurrence, actor: Actor, *, start_over: bool) -> Occurrence | None:
@@ -302,7 +317,7 @@ def bad_runs(client: Client, wanted: Wanted, *, stale: bool = False) -> BadRuns:
     report = job_health(client, stale=stale)
     failed_jobs = [job for job in report.items if not job.needs_a_call and wanted.has(job)]
     failed_jobs.sort(key=lambda job: job.job)
-    unended = {run.job for run in report.runs if not run.abandoned}
+    unended = {run.job for run in report.runs if not (run.abandoned or run.after)}
     ready = [job for job in failed_jobs if job.job not in unended]
     runs = [
         BadRun(
@@ -381,13 +396,20 @@ def preview_backfill(client: Client, job: str, start: datetime, end: datetime) -
 
 
 def backfill(
-    client: Client, job: str, start: datetime, end: datetime, *, count: int, actor: Actor
+    client: Client,
+    job: str,
+    start: datetime,
+    end: datetime,
+    *,
+    count: int,
+    actor: Actor,
+    no_after: bool = False,
 ) -> list[Occurrence]:
     """Plan the runs of the window from `start` until just before `end`, even if the job is paused.
 
     `count` is the number of runs that the caller has confirmed. The job's policies apply. If its runs must
     not overlap, they run one after the other. A run ends as late if no worker starts it within a day, or
-    within a longer `start_deadline`.
+    within a longer `start_deadline`. Each run follows the policy `after`, unless `no_after` is set.
 
     Raises NotFound, ConfigurationError and NotConfirmed. Each 50 runs are planned in one transaction, the
     oldest first, so after an error some of them may be planned.
@@ -398,9 +420,11 @@ def backfill(
     now = store_time(client)
     shift = _shift(client, job, nominals)
     opens = [_backfilled(schedule.record, nominal + shift, now, client.cluster_id()) for nominal in nominals]
+    opens = opens if no_after else following(client, schedule.record, opens, now)
+    without = _without_leaders(schedule.record) if no_after else ""
     for position in range(0, len(opens), _BACKFILL_STEP):
         part = opens[position : position + _BACKFILL_STEP]
-        _plan(client, schedule, part, actor, f"{position + 1} to {position + len(part)} of {count}")
+        _plan(client, schedule, part, actor, f"{position + 1} to {position + len(part)} of {count}{without}")
     return [record.occurrence for record in opens]
 
 

@@ -44,7 +44,7 @@ def owed_by_move(
 
 
 def by_calendar(
-    client: Client, old: StoredSchedule, new: Times | None, cursor: Cursor | None, now: datetime
+    reader: Reader, old: StoredSchedule, new: Times | None, cursor: Cursor | None, now: datetime
 ) -> NewCalendar | None:
     """Decide how a crontab continues if business days are involved. For other changes, return None."""
     before = old.times
@@ -56,8 +56,8 @@ def by_calendar(
     )
     if not (isinstance(before, Cron) and isinstance(new, Cron) and counts_own_times(before, new, past)):
         return None
-    runs = _newest_runs(client, Keys(client.namespace), old.job)
-    is_in_doubt = cursor is not None and is_from_backup(cursor, cluster_name(client.cluster_id()))
+    runs = _newest_runs(reader.client, reader.keys, old.job)
+    is_in_doubt = cursor is not None and is_from_backup(cursor, cluster_name(reader.client.cluster_id()))
     found = continuation(before, new, dataclasses.replace(past, runs=runs, is_in_doubt=is_in_doubt), now)
     carried = Carried(at=now, served=found.served, moved_up=found.moved_up)
     return NewCalendar(found.since, carried, missed(old, list(found.missed), _NO_PLACE, now))

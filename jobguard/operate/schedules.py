@@ -317,7 +317,7 @@ def _with_new_times(client: Client, seen: Seen[StoredSchedule], new: StoredSched
     stored = client.get(Keys(client.namespace).cursor(old.job))
     cursor = first_readable([stored], Cursor)
     draft = partial(Draft, before=old, at=now, revision=seen.mod_revision)
-    if calendar := by_calendar(client, old, new.times, cursor, now):
+    if calendar := by_calendar(Reader(client), old, new.times, cursor, now):
         after = msgspec.structs.replace(new, since=calendar.since, carried=calendar.carried)
         return draft(
             after=after, missed=calendar.missed, cursor_revision=stored.mod_revision if stored else 0

@@ -12,8 +12,10 @@ from jobguard.client import Client
 from jobguard.observe.facts.runs import UNENDED
 from jobguard.observe.facts.schedules import is_attended
 from jobguard.observe.facts.workers import is_unknown
-from jobguard.observe.wording import clock
+from jobguard.observe.health.jobs.check import job_health
+from jobguard.observe.wording import as_argument, clock
 from jobguard.operate.definition import Definition, likely_slips
+from jobguard.operate.followers import given_up_on
 from jobguard.operate.holds import hold_state
 from jobguard.runs.keys import Keys, Occurrence
 
@@ -73,11 +75,22 @@ def of_repeat(client: Client, repeat: Occurrence) -> Iterator[ActionWarning]:
         yield from held
     elif not is_attended(client, repeat.job):
         job = observe.job(client, repeat.job)
+        yield from _of_order(client, repeat)
         other = next((run for run in job.in_progress if run.occurrence != repeat), None)
         if other and job.schedule.policy.get("overlap") != "allow":
             yield ActionWarning(
                 f"The repeat waits until the run due at {clock(other.nominal_time)} has ended."
             )
+
+
+def _of_order(client: Client, repeat: Occurrence) -> Iterator[ActionWarning]:
+    """Say what a repeat waits for, and which followers have given up waiting for its work."""
+    if (run := observe.run(client, observe.run_id(repeat))).after:
+        yield ActionWarning(f"The repeat does not start yet. {run.why}")
+    health = next((job for job in job_health(client).items if job.job == repeat.job), None)
+    for late in given_up_on(client, repeat, health.followers if health else ()):
+        again = f"jobguard runs again {as_argument(late.job)} {late.stamp}"
+        yield ActionWarning(f"{late.job} no longer waits for it. Repeat its run of {late.stamp}, too.", again)
 
 
 def of_hold(client: Client) -> Iterator[ActionWarning]:

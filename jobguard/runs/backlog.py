@@ -104,6 +104,13 @@ class Backlog:
             return run
         return self._behind(ahead, run, expires or _in_a_day(run, now), is_patient=is_patient)
 
+    def is_hopeless(self, now: datetime) -> bool:
+        """Whether runs already wait, and the job is too slow to catch up."""
+        if not self.runs:
+            return False
+        ahead = _Ahead(self.runs, self.usual_s, now)
+        return not ahead.has_room or (ahead.started is not None and not ahead.has_place_for_queue_one())
+
     def _behind(self, ahead: _Ahead, run: Open, waits_until: datetime, *, is_patient: bool) -> Open | None:
         """Decide about a run whose policy is to skip it if another run is in its way.
 
@@ -163,7 +170,7 @@ def backlog_of(keys: Keys, job: str) -> Transaction[Backlog]:
         runs = (
             (state.open.record, state.running.record.since if state.running else None)
             for state in states
-            if state.open and not (state.gave_way or state.presumed_lost)
+            if state.open and not (state.gave_way or state.presumed_lost or state.open.record.awaits)
         )
         return Backlog(
             runs=sorted(runs, key=lambda pair: (pair[1] is None, pair[0].nominal)),

@@ -118,7 +118,7 @@ def finish(
         attempt_record = msgspec.structs.replace(
             attempt_record or attempt, outcome=outcome, ended=done.finished
         )
-        writes = _keep_open(keys, occurrence, kept_open, counts_as_running=waiting.subtasks)
+        writes = _keep_open(keys, occurrence, kept_open, counts_as_running=waiting.counts_as_running)
     else:
         writes = put_verdict(keys, occurrence, done)
     # If subtasks fail, a repeat must send them again, and not resume after them.
@@ -203,7 +203,9 @@ def waiting_record(record: Open, waiting: Waiting, now: datetime) -> Open:
     There is no message that could expire, so the record has no `expires`.
     """
     following = next_retry(record, record.r + 1, due=now, own_call=True)
-    return msgspec.structs.replace(following, waiting=waiting, expires=None, gave_way=not waiting.subtasks)
+    return msgspec.structs.replace(
+        following, waiting=waiting, expires=None, gave_way=not waiting.counts_as_running
+    )
 
 
 def _without_claim(done: Done) -> Done:

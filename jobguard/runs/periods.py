@@ -87,7 +87,8 @@ def work_of(done: Done) -> Work:
 
 def is_overlapped(done: Done) -> bool:
     """Whether a run was skipped behind another run of its job, which does the work in its place."""
-    return done.verdict is Verdict.SKIPPED and done.read_reason()[0] in (Ground.IN_THE_WAY, Ground.LOCKED)
+    grounds = Ground.IN_THE_WAY, Ground.LOCKED, Ground.SUPERSEDED
+    return done.verdict is Verdict.SKIPPED and done.read_reason()[0] in grounds
 
 
 def is_undone(done: Done) -> bool:

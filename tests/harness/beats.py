@@ -142,3 +142,9 @@ def beats(bench: Bench) -> Iterator[Beats]:
         yield found
     finally:
         found.close()
+
+
+def period_due_in(seconds: float) -> int:
+    """Return an interval of a minute or more whose next time comes as soon as possible after `seconds`."""
+    moment = time.time() + seconds
+    return min(range(60, 100), key=lambda period: -moment % period)

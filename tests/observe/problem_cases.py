@@ -9,6 +9,7 @@ import msgspec
 from jobguard import observe
 from jobguard.etcd import wire
 from jobguard.jobs.business_days import BusinessDays
+from jobguard.jobs.policy import About
 from jobguard.jobs.times import cron
 from jobguard.observe.health.holiday_lists import running_out
 from jobguard.observe.health.jobs import check
@@ -18,13 +19,14 @@ from jobguard.observe.reader import Reader
 from jobguard.postgres.facts import DatabaseStatus
 from jobguard.postgres.neighbours import Neighbours
 from jobguard.runs import recovery
+from jobguard.runs.after import awaiting
 from jobguard.runs.call_limits import count_drop
 from jobguard.runs.holds import Hold
 from jobguard.runs.host_runs import OnceRun
 from jobguard.runs.keys import HOLD, cluster_name
 from jobguard.runs.records.alarm import Emptied
 from jobguard.runs.records.clash import Clash, OwnEntries
-from jobguard.runs.records.run import Retries, Verdict
+from jobguard.runs.records.run import Done, Ground, Retries, Verdict, Waiting
 from jobguard.runs.records.schedule import CLEAN_UP, Gone, Obstacle, Outage, Outages, Unfit, Unsent
 from jobguard.runs.records.subtasks import Failing, RetryingSubtask
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, RefusedLogin, Worker
@@ -67,6 +69,21 @@ def in_december(scene: Scene) -> None:
     scene.job(times=with_holidays_of(NOW.year))
     december = datetime(NOW.year, 12, 1, tzinfo=UTC)
     scene.patch.setattr(check, "running_out", lambda schedules, _: running_out(schedules, december))
+
+
+def follows(scene: Scene, seconds: float) -> datetime:
+    """Let the digest wait for a run of billing, and return that run's planned time."""
+    scene.job("billing", about=About(alert_if_running=86400.0))
+    run = scene.waits(seconds)
+    scene.put(scene.keys.open(run.occurrence), awaiting(run, {"billing": run.nominal}, run.nominal))
+    return run.nominal
+
+
+def follows_subtasks(scene: Scene) -> None:
+    nominal = follows(scene, 7200)
+    returned = Done(job="billing", nominal=nominal, verdict=Verdict.RAN, nonce="", started=NOW, finished=NOW)
+    waiting = Waiting(done=returned, subtasks=True, gives_way=True, timeout_s=3600)
+    scene.waits(7200, "billing", waiting=waiting)
 
 
 def advice(stage: Callable[[Scene], object], *, alarm: bool = False) -> Case:
@@ -232,6 +249,11 @@ CASES = {
             s.keys.key("own-entries", "b"), OwnEntries(beat="b", jobs=[], disputed={"digest": ["times"]})
         )
     ),
+    Kind.AWAITS: advice(lambda s: follows(s, 60)),
+    Kind.AWAITS_SUBTASKS: advice(follows_subtasks),
+    Kind.HELD_BACK: Case(lambda s: follows(s, 7200), "late"),
+    Kind.GAVE_UP: Case(lambda s: s.ends(Verdict.LATE, ground=Ground.AFTER), "late"),
+    Kind.UNFIT_LEADER: Case(lambda s: s.job(policy={"after": ["biling"]}), urgent=False, alarm=False),
     Kind.HOLIDAYS_END: advice(in_december),
     Kind.NO_HOLIDAYS: Case(lambda s: s.job(times=with_holidays_of(2020)), urgent=False),
     Kind.LONG_NAMES: advice(lambda s: s.job("é" * 501)),

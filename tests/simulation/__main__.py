@@ -93,7 +93,7 @@ def replay(seed: int) -> Lived:
 
 def main() -> None:
     # Each of these needs its own process, to replace the standard library.
-    for name in ("fleet", "days", "truth", "owed", "owed.hosts"):
+    for name in ("fleet", "days", "truth", "owed", "owed.hosts", "owed.nights"):
         if (flag := f"--{name.rpartition('.')[2]}") in sys.argv:
             given = [each for each in sys.argv[1:] if each != flag]
             os.execv(sys.executable, [sys.executable, "-m", f"tests.simulation.{name}", *given])
@@ -108,6 +108,7 @@ def main() -> None:
     parser.add_argument("--days", action="store_true", help="ordinary days, compared with plain Celery")
     parser.add_argument("--truth", action="store_true", help="status and alarms, compared with the work done")
     parser.add_argument("--hosts", action="store_true", help="jobs of APScheduler and cron")
+    parser.add_argument("--nights", action="store_true", help="jobs that follow each other")
     parser.add_argument("--owed", action="store_true", help="what operators do, and the work that is owed")
     asked = parser.parse_args()
     if asked.whole:

@@ -192,3 +192,14 @@ def test_prometheus_raises_the_alarm_and_answers_the_dashboard(prometheus: str) 
         query = target["expr"].replace("$schedule", ".*").replace("$__rate_interval", "1m")
         path = f"query?{urlencode({'query': query})}"
         eventually(lambda path=path: ask(prometheus, path).get("result"), 60, query)  # type: ignore[misc]
+
+
+def test_the_last_duration_is_that_of_the_latest_run_that_started(client: Client, api: FlaskClient) -> None:
+    schedules.add(client, "export", NIGHTLY, actor=ANN)
+    failed = done("export", 60, Verdict.FAILED)
+    ended(
+        client,
+        done("export", 90),
+        msgspec.structs.replace(failed, started=failed.finished - timedelta(seconds=7)),
+    )
+    assert values(api.get("/metrics").text)['jobguard_run_last_duration_seconds{schedule="export"}'] == 7

@@ -129,6 +129,11 @@ def _past_runs(jobs: Sequence[observe.JobHealth]) -> Iterator[str]:
         [({"schedule": job, "quantile": "0.5"}, seconds) for job, seconds in took],
     )
     yield from _by_job(
+        "jobguard_run_last_duration_seconds",
+        "How long the job's latest run took, whether or not it succeeded.",
+        {job.job: job.last_seconds for job in jobs if job.last_seconds is not None},
+    )
+    yield from _by_job(
         "jobguard_run_total_duration_seconds",
         "How long the job's runs usually take, until their last subtask has ended.",
         {job.job: job.usual_total_seconds for job in jobs if job.usual_total_seconds is not None},

@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from jobguard.celery.beat.full_store import log_failure
 from jobguard.client import Client
 from jobguard.errors import OutcomeUnknown, Unavailable
+from jobguard.observe.reader import Reader
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.restore import DatabasePast
 from jobguard.runs.transaction_parts import Deposed, Fence, Transaction, together
@@ -46,6 +47,10 @@ class LeaderStore:
     # The clock raises LeadershipEnded if this host's time disagrees with the store's.
     clock: Callable[[], datetime]
     past: DatabasePast = field(default_factory=DatabasePast)
+
+    @property
+    def reader(self) -> Reader:
+        return Reader(self.client, keys=self.keys)
 
     @property
     def cluster(self) -> str:

@@ -21,7 +21,7 @@ from jobguard.celery.beat.schedule.schedule_times import named_zone
 from jobguard.celery.scheduler_tables import disabled_sqlalchemy_rows
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.masking import masked
-from jobguard.jobs.policy import Policy, policy_of, shortened
+from jobguard.jobs.policy import Policy, check_all, policy_of, shortened
 from jobguard.jobs.rows import Row
 from jobguard.jobs.times import GRACE
 from jobguard.settings import Settings
@@ -70,6 +70,7 @@ class AnyScheduler:
         self.name = name_of(type(scheduler))
         self.sends_itself = overrides(type(scheduler), celery.beat.Scheduler, *_SENDING)
         self.policies = Settings.from_app(self.app).jobs
+        check_all(self.policies)
         self._started_at = started_at or datetime.now(UTC)
         self._last = Reading()
         self._entries: dict[str, Any] = {}

@@ -39,6 +39,7 @@ from jobguard.celery.task.pool.pool_process import PoolProcess
 from jobguard.celery.task.pool.shared_files import ActivityReport, WorkerDirectory
 from jobguard.celery.task.rejected import recorded_result
 from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted
+from jobguard.celery.task.tracing import describe_span
 from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import JobguardError, LockLost, NotGuarded
 from jobguard.etcd.txn import get_prefix_op, ranges_read
@@ -247,6 +248,7 @@ class ClaimedRun:
             token_now=partial(_token_now, process, claim),
         )
         run = self.delivery.as_run(claim.token, process.client.cluster_id(), check, self.progress)
+        describe_span(run)
         watched = process.watched(claim.stoppable, claim.lease, may_stop=claim.may_stop)
         readable = stacks.readable(process, claim.stoppable)
         logged = self.output.collected(process, claim.attempt.nonce)
@@ -354,7 +356,10 @@ class ClaimedRun:
         kept = self.output.added_to(claim.attempt, verdict)
         notes = notes_of(self.delivery.request)
         store_time = self.process.client.store_time
-        waiting = subtasks.awaited(notes, done, is_replaced=is_replaced) if verdict is Verdict.RAN else None
+        waiting = None
+        if verdict is Verdict.RAN:
+            policy = self.process.policy(run.job)
+            waiting = subtasks.awaited(self.delivery.request, done, policy, is_replaced=is_replaced)
         step = claim_endings.finish(
             keys,
             run,

@@ -27,7 +27,7 @@ from jobguard.celery.task.messages.delivery import Notes, noted, notes_of
 from jobguard.celery.task.options.call_limit_option import CallLimitOption
 from jobguard.celery.task.pool.shared_files import WorkerDirectory
 from jobguard.errors import NotGuarded
-from jobguard.jobs.policy import Policy
+from jobguard.jobs.policy import FOR_FOLLOWERS, Policy
 from jobguard.runs.keys import run_key
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import HEADER, Header
@@ -117,14 +117,22 @@ def as_parent(header: Header, policy: Policy, task_id: str, *, has_claim: bool) 
         nominal=header.nominal,
         tolerated=policy.subtasks_may_fail,
         timeout_s=policy.subtasks_timeout,
-        waits=policy.subtasks == "wait" and has_claim,
+        waits=policy.subtasks in ("wait", FOR_FOLLOWERS) and has_claim,
     )
     return Subtask(origin=origin, n=header.n, task_id=task_id, sender="", number=0, depth=0)
 
 
-def awaited(notes: Notes, done: Done, *, is_replaced: bool) -> Waiting | None:
+def awaited(request: Context, done: Done, policy: Policy, *, is_replaced: bool) -> Waiting | None:
     """Return what a run still waits for after its task has succeeded, or None if `done` ends the run."""
+    notes = notes_of(request)
     if notes.parent is None or not (notes.parent.origin.waits or is_replaced):
+        return None
+    for_followers = policy.subtasks == FOR_FOLLOWERS
+    # An earlier attempt or retry may have sent subtasks, and Celery sends a task's links after this.
+    may_have_sent = (
+        notes.sent or notes.uncounted or done.n > 1 or done.r or request.callbacks or request.chain
+    )
+    if for_followers and not (may_have_sent or is_replaced):
         return None
     waits = notes.parent.origin.waits
     timeout_s = notes.parent.origin.timeout_s
@@ -132,7 +140,14 @@ def awaited(notes: Notes, done: Done, *, is_replaced: bool) -> Waiting | None:
     if not waits:
         timeout_s = max(timeout_s, RERUN_WAIT_MAX.total_seconds())
     sent = {name: series.sent for name, series in notes.sent.items()}
-    return Waiting(done=done, workflow=is_replaced, subtasks=waits, sent=sent, timeout_s=timeout_s)
+    return Waiting(
+        done=done,
+        workflow=is_replaced,
+        subtasks=waits,
+        gives_way=for_followers,
+        sent=sent,
+        timeout_s=timeout_s,
+    )
 
 
 def opened_account(notes: Notes) -> OpenAccount | None:

@@ -20,6 +20,7 @@ from jobguard.celery.task.messages.delivery import Delivery, notes_of
 from jobguard.celery.task.messages.message_fate import NotRun
 from jobguard.celery.task.pool.pool_process import PoolProcess
 from jobguard.celery.task.pool.shared_files import Activity
+from jobguard.celery.task.tracing import describe_span
 from jobguard.errors import Unavailable
 from jobguard.runs.checkpoints import Position
 
@@ -61,6 +62,7 @@ class RunWithoutStore:
         # If the process dies now, the main process knows that the body had begun.
         self._process.report(Activity.UNSTOPPABLE, self._delivery.nonce, 0)
         run = self._delivery.as_run(0, 0, lambda: None, _UnstoredProgress(self._process, self._delivery))
+        describe_span(run)
         with current.RUN.set_to(run):
             return body()
 

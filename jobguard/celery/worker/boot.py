@@ -31,7 +31,7 @@ from jobguard.celery.worker.request import GuardedRequest, on_revoked
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
-from jobguard.jobs.policy import policy_of
+from jobguard.jobs.policy import check_all
 from jobguard.settings import Settings, current_app
 from jobguard.system.forks import allow_forks_beside_threads
 from jobguard.system.threads import has_eventlet_threads
@@ -104,9 +104,8 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         compat.check()
         app = worker.app
         settings = Settings.from_app(app)
-        for job in settings.jobs:
-            # Read each policy, so that a mistake shows now, and not at the first delivery.
-            policy_of(settings.jobs, job)
+        # A mistake must show now, and not at the first delivery.
+        check_all(settings.jobs)
         # `guard_if_spawned` has connected this receiver if a task of another worker has started this worker.
         signals.worker_process_init.disconnect(dispatch_uid=__name__)
         pool = worker.pool_cls.__module__.rpartition(".")[2]

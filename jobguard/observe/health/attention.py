@@ -38,6 +38,7 @@ from jobguard.observe.wording import (
 )
 from jobguard.runs.keys import Occurrence, stamp
 from jobguard.runs.records.clash import OwnEntries
+from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import (
     CLEAN_UP,
     JOBS_MAX,
@@ -224,6 +225,8 @@ def _loose_ends(ends: LooseEnds) -> Iterator[Concern]:
         yield system_concern(Kind.SHARED_NAME, names=named(names), quoted=as_argument(names[0]))
     for kind, names in ends.holiday_lists.items():
         yield system_concern(kind, names=named(map(_shortened, names)))
+    for leader, followers in ends.unfit_leaders.items():
+        yield system_concern(Kind.UNFIT_LEADER, leader, leader=_shortened(leader), followers=named(followers))
     if ends.long_names:
         yield system_concern(
             Kind.LONG_NAMES, names=named(map(_shortened, ends.long_names)), most=NAME_BYTES_MAX
@@ -397,6 +400,8 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
         return job.kind.value, job.job if job.started_by == "command" else job.episode.cause
     if job.kind is Kind.REPLACED:
         return (job.kind.value,)
+    if job.obstacle:
+        return str(job.kind), job.obstacle.job, str(job.obstacle.nominal_time)
     if job.route:
         return (Kind.WAITING if job.kind is Kind.WAITING else Kind.NOT_STARTED).value, *_in_the_way(job.route)
     if job.kind in (Kind.NOT_PUBLISHED, Kind.UNCONFIRMED, Kind.NEVER_SENT):
@@ -426,9 +431,14 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     """Return the concern of jobs with one cause. The first of them stands for all."""
     # Prefer a job whose run is still open.
     first = min(jobs, key=lambda job: (has_trait(job.kind, Trait.VERDICT), not job.outcome_expected_until))
+    # Of jobs that wait for each other, the one at the front has to start first.
+    if first.obstacle:
+        first = max(jobs, key=lambda job: len(job.followers))
     assert first.kind
     alone = len(jobs) == 1
     text = f"For example {first.job}: {first.why}" if _differ(first, jobs) else first.why
+    followers = _followers(first, jobs)
+    text += f" Jobs that wait for this: {named(map(_shortened, followers), 10)}." if followers else ""
     warning = first.repeat_warning
     if not alone:
         warning = repeat_warning(None) if any(job.repeat_warning for job in jobs) else ""
@@ -439,6 +449,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
         "in_a_row": f" ({first.failed_in_a_row} bad runs in a row)" if first.failed_in_a_row > 1 else "",
         "text": text,
         "subtasks": first.subtasks,
+        "leader": _shortened(first.obstacle.job) if first.obstacle else "",
         "not_before": f" after {clock(stays_until, first.zone)}" if stays_until else "",
         "share": f"{first.episode.failed:,} of {first.episode.runs:,} runs" if first.episode else "",
     }
@@ -450,6 +461,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
         state=first.state,
         since=_began(jobs),
         jobs=[job.job for job in jobs],
+        followers=followers,
         error=first.error,
         by_hosts=first.by_hosts,
         started_by=first.started_by,
@@ -468,6 +480,14 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     return concern
 
 
+def _followers(first: JobHealth, jobs: Sequence[JobHealth]) -> list[str]:
+    """Return the jobs that wait for these. They come from the policies, since they may not be due yet."""
+    has_ran = has_trait(first.kind, Trait.CLOSABLE) and first.last_verdict == Verdict.RAN
+    if has_ran or not (first.kind and first.kind.row.event):
+        return []
+    return sorted({name for job in jobs for name in job.followers}.difference(job.job for job in jobs))
+
+
 def _differ(first: JobHealth, jobs: Sequence[JobHealth]) -> bool:
     """Whether the text about the `first` job may be untrue of the other jobs with its cause."""
     if len(jobs) == 1:
@@ -478,6 +498,8 @@ def _differ(first: JobHealth, jobs: Sequence[JobHealth]) -> bool:
     # The text about a lost run names its process, and until when its outcome may arrive.
     names_a_process = first.kind is Kind.LOST and len({job.why for job in jobs}) > 1
     has_own_figures = has_trait(first.kind, Trait.OWN_FIGURES) or bool(first.subtasks)
+    if first.obstacle:
+        return len({job.why for job in jobs}) > 1
     return has_own_figures or names_a_run or names_a_process or len(details) > 1
 
 
@@ -500,6 +522,7 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
         "repeat": steps.repeat(),
         "only_if_not": steps.only_if_not(),
         "route": steps.route(),
+        "unblock": steps.unblock(),
         "while_waiting": steps.while_waiting(),
         "where": steps.show() if job.started_by == "command" else f"jobguard runs stack {steps.name}",
         "limit": "a timeout" if job.by_hosts else "Celery's time_limit on the task",
@@ -562,6 +585,22 @@ class _Steps:
         if self.job.route and self.job.route.problem == "unknown task":
             return self.route()
         return f"nothing yet, because the run can still start. To start it sooner: {self.route()}"
+
+    def unblock(self) -> str:
+        """Say how a run that waits for another job can start."""
+        obstacle = self.job.obstacle
+        if obstacle is None or self.job.nominal_time is None:
+            return ""
+        leader = as_argument(obstacle.job)
+        own = f"{as_argument(self.job.job)} {stamp(self.job.nominal_time)}"
+        whom = "the waiting run" if self.alone else "each direct follower"
+        proceed = f"start {whom} anyway:\n  jobguard runs proceed {own}"
+        if obstacle.nominal_time and obstacle.may_be_repeated:
+            return (
+                f"repeat that run, and its followers continue:\n  jobguard runs again {leader} "
+                f"{stamp(obstacle.nominal_time)}\nif its work was done in another way, {proceed}"
+            )
+        return f"see the runs of that job:\n  jobguard jobs {leader}\nonce its work is done, {proceed}"
 
     def route(self) -> str:
         """Say how to get a worker for the run."""

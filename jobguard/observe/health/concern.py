@@ -58,6 +58,7 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     - `state` is coarser than `kind`.
     - `headline` says it in a few words, `text` explains it, and `fix` says what to do.
     - `job` is empty if the cause concerns several jobs, or none. `jobs` names all affected jobs.
+    - `followers` are other jobs that wait for these, by the policy `after`.
     - `lock_id` releases the run that is in the way.
     - `error` is what the tasks of these jobs or the verdicts of their runs say.
     - `by_hosts`: hosts start these jobs themselves, so no beat can start them again.
@@ -76,6 +77,7 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     since: datetime | None = None
     job: str = ""
     jobs: list[str] = []
+    followers: list[str] = []
     run_id: str = ""
     lock_id: str = ""
     error: str = ""

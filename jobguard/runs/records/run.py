@@ -59,6 +59,7 @@ class Open(Record, frozen=True, kw_only=True):
 
     - `deadline` is when the first attempt must have started.
     - `not_before` slows down reruns. The beat does not publish attempt `n` before it.
+    - `after` has the planned time of each job that it follows, and it still `awaits` those named there.
     - `retry_at` is when retry `r` is due.
     - `eta` is the time until which the message tells workers to wait.
     - `expires` is when all messages of attempt `n` expire.
@@ -118,6 +119,8 @@ class Open(Record, frozen=True, kw_only=True):
     period_s: int = 0
     routed_to: str = ""
     presumed_lost: PresumedLost | None = None
+    after: dict[str, datetime | None] = {}
+    awaits: list[str] = []
 
     @property
     def occurrence(self) -> Occurrence:
@@ -146,7 +149,7 @@ class Open(Record, frozen=True, kw_only=True):
         """Return the record of this run with a verdict. `how` has the further fields of `Done`."""
         if self.waiting:
             return Done.new(**asdict(self.waiting.done) | how | {"verdict": verdict})
-        known = ("job", "nominal", "task", "trigger", "n", "r", "lost", "killed")
+        known = ("job", "nominal", "task", "trigger", "n", "r", "lost", "killed", "after")
         if self.retries:
             how = {"retried_s": round(self.retries.seconds, 3), **how}
         if verdict is Verdict.LATE:
@@ -322,6 +325,7 @@ class Ground(StrEnum):
 
     verdict      ground         meaning, and what the run's detail has
     late         NO_WORKER      no worker started it
+                 AFTER          it has waited in vain for another job; the detail is that job
                  NOT_PUBLISHED  it could not be sent; the detail is the error
     missed       NO_BEAT        no beat led
                  BEAT_HELD_UP   a beat led, but planned it too late, as when it waited for the broker
@@ -336,6 +340,7 @@ class Ground(StrEnum):
                  HELD           a deploy held all jobs, and the run was not caught up
                  NOT_WANTED     the task's `once` was met, or it has run in its crontab's former zone
                  LOCKED         a library such as celery-singleton sent no message
+                 SUPERSEDED     the run in `blocked_by` waits for the same runs of other jobs
                  IN_THE_WAY     another run was; the detail says what that run was doing
     """
 
@@ -356,6 +361,8 @@ class Ground(StrEnum):
     NOT_WANTED = "not-wanted"
     IN_THE_WAY = "in-the-way"
     LOCKED = "locked"
+    AFTER = "after"
+    SUPERSEDED = "superseded"
     OPERATOR = "operator"
     # The run was lost, because a scheduler's process was shut down in an orderly way, as in a deploy.
     SHUT_DOWN = "shut-down"
@@ -427,6 +434,7 @@ class Done(Record, frozen=True, kw_only=True):
     killed: bool = False
     retried_s: float = 0.0
     failed_in: str = ""
+    after: dict[str, datetime | None] = {}
 
     @classmethod
     def new(cls, *, verdict: Verdict, ground: str = "", **fields: Any) -> Done:
@@ -516,7 +524,8 @@ class Waiting(Record, frozen=True, kw_only=True):
 
     - `done` is the verdict that the run would have got without waiting.
     - `workflow`: the run waits for the workflow that replaced its task.
-    - `subtasks`: the run waits for all its subtasks. Only then does `overlap` count it as running.
+    - `subtasks`: the run waits for all its subtasks. Then `overlap` counts it as running, unless it
+      `gives_way`, because it waits only for the sake of the job's followers.
     - `sent` counts the task's subtasks by sender, in case its worker dies before it reports them.
     - `timeout_s`: the run is lost if no subtask reports for this long.
     """
@@ -524,8 +533,13 @@ class Waiting(Record, frozen=True, kw_only=True):
     done: Done
     workflow: bool = False
     subtasks: bool = False
+    gives_way: bool = False
     sent: dict[str, int] = {}
     timeout_s: float
+
+    @property
+    def counts_as_running(self) -> bool:
+        return self.subtasks and not self.gives_way
 
 
 class PresumedLost(Struct, frozen=True, kw_only=True):

@@ -164,6 +164,12 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
             return None
 
     @property
+    def after(self) -> list[str]:
+        """The jobs that it follows."""
+        leaders: list[str] = self.policy.get("after", [])
+        return leaders
+
+    @property
     def business_days(self) -> BusinessDays | None:
         times = self.times if has_business_days(self.fingerprint) else None
         return times.business_days if isinstance(times, Cron) else None

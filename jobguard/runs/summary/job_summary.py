@@ -266,7 +266,7 @@ def with_retried(latest: list[float], seconds: float) -> list[float]:
 
 
 def _blocked(before: Blocked | None, done: Done) -> Blocked | None:
-    if done.read_reason()[0] in (Ground.PAUSED, Ground.HELD, Ground.NOT_WANTED):
+    if done.read_reason()[0] in (Ground.PAUSED, Ground.HELD, Ground.NOT_WANTED, Ground.SUPERSEDED):
         return None
     count, since = (before.count, before.since) if before else (0, done.finished.replace(microsecond=0))
     return Blocked(count=count + 1, since=since, last=replace(done, reason=done.reason[:_TEXT_MAX]))

@@ -202,6 +202,8 @@ def setback_of(done: Done) -> Setback | None:
     error = done.error or detail if what in (What.FAILED, What.LOST) else ""
     if ground is Ground.NOT_PLANNED:
         error = "an error in the job's planning"
+    if ground is Ground.AFTER:
+        error = f"no success of {detail}"
     return Setback(
         what=what,
         due=done.nominal,

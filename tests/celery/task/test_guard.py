@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from celery import Celery
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from opentelemetry import trace
 
 from jobguard.body.current import current
 from jobguard.celery.task import guard, subtasks
@@ -592,3 +593,16 @@ def test_a_run_that_raises_a_frozen_dataclass_fails_with_that_error(
     with pytest.raises(FrozenError):
         TaskGuard(app).run(task, task.request, header(bench.namespace, run, 1), raise_frozen)
     assert bench.verdict(run).error == "FrozenError: 7"
+
+
+def test_the_span_of_a_task_names_its_run(bench: Bench, app: Celery, task: Any) -> None:
+    attributes: dict[str, Any] = {}
+
+    class Span(trace.NonRecordingSpan):
+        def set_attributes(self, more: Any) -> None:
+            attributes.update(more)
+
+    run = bench.plan("digest", "t")
+    with trace.use_span(Span(trace.INVALID_SPAN_CONTEXT)):
+        TaskGuard(app).run(task, task.request, header(bench.namespace, run, 1), lambda: None)
+    assert attributes == {"jobguard.job": "digest", "jobguard.planned_time": run.stamp, "jobguard.attempt": 1}

@@ -157,17 +157,17 @@ class Team:
             schedules.pause(self._client, job := self._code.job, actor=_ANN)
             with self._ledger.span("pause"):
                 self._idle.sleep(seconds)
-                _insist(partial(schedules.resume, self._client, job, actor=_ANN))
+                insist(partial(schedules.resume, self._client, job, actor=_ANN))
 
     def hold(self, seconds: int) -> None:
         with self._turns["hold"]:
             kept = KeptHold(self._client, _ANN, lasts=timedelta(hours=1), ttl_s=3600)
             with self._ledger.span("hold"):
-                while not _insist(kept.standstill).is_reached:
+                while not insist(kept.standstill).is_reached:
                     time.sleep(2)
                 with self._ledger.span("migration"):
                     self._idle.sleep(seconds)
-                _insist(kept.end)
+                insist(kept.end)
 
     # --- deploys and edits ---
 
@@ -195,7 +195,7 @@ class Team:
         code = self._code
         own_schedulers.Reads.table = code.entries()
         if self._script.source == "run time":
-            _insist(partial(schedules.change, self._client, code.job, code.definition(), actor=_ANN))
+            insist(partial(schedules.change, self._client, code.job, code.definition(), actor=_ANN))
             self._note_offset()
         elif self._script.source == "rows":
             with self._turns["beat"]:
@@ -231,7 +231,7 @@ class Team:
             time.sleep(2)
 
 
-def _insist(command: Callable[[], Any]) -> Any:
+def insist(command: Callable[[], Any]) -> Any:
     """Repeat a command until the store is back."""
     for _ in range(100):
         with suppress(Unavailable, OutcomeUnknown):

@@ -10,6 +10,7 @@ from urllib.parse import quote, urlencode
 from jobguard import observe
 from jobguard.observe import job_id, run_id
 from jobguard.observe.ids import opaque
+from jobguard.runs.after import awaiting
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.subtasks import Failing
 from tests.harness.config_readers import silent_reader
@@ -202,6 +203,23 @@ def stop_a_waiting_run(operator: Operator) -> None:
     assert observe.run(operator.world.client, id).verdict == "released"
 
 
+def some_follower(operator: Operator) -> str:
+    world = operator.world
+    run = world.plan()
+    put(
+        world.client,
+        Keys(world.client.namespace).open(run.occurrence),
+        awaiting(run, {world.text(): NOW}, NOW),
+    )
+    return run_id(run.occurrence)
+
+
+@action("runs.proceed")
+def start_a_follower(operator: Operator) -> None:
+    operator.submit(f"/runs/{(id := some_follower(operator))}", "runs.proceed")
+    assert observe.run(operator.world.client, id).after == []
+
+
 @action("config.put")
 def set_a_value(operator: Operator) -> None:
     world = operator.world
@@ -287,6 +305,12 @@ def stop_a_waiting_run_over_rest(operator: Operator) -> None:
     id = run_id(operator.world.plan().occurrence)
     operator.call("POST", f"/runs/{id}/stop")
     assert observe.run(operator.world.client, id).verdict == "released"
+
+
+@action("api.runs.proceed")
+def start_a_follower_over_rest(operator: Operator) -> None:
+    operator.call("POST", f"/runs/{(id := some_follower(operator))}/proceed")
+    assert observe.run(operator.world.client, id).after == []
 
 
 @action("api.runs.start_again")

@@ -9,7 +9,7 @@ from flask import Blueprint, g, url_for
 from msgspec.structs import replace
 
 from jobguard import observe
-from jobguard.operate import manual_runs, stacks, warnings
+from jobguard.operate import followers, manual_runs, stacks, warnings
 from jobguard.operate.audited import IdempotentRequest, KeyReused
 from jobguard.operate.manual_runs import NotConfirmed
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
@@ -58,6 +58,12 @@ class StartedAgain(msgspec.Struct, frozen=True, kw_only=True):
 
 class Stop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The reason for ending a run, which its verdict shows."""
+
+    reason: Why
+
+
+class Proceed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The reason for starting a run without the jobs that it follows."""
 
     reason: Why
 
@@ -167,6 +173,14 @@ def stop(id: Id, asked: Stop) -> observe.Run:
     A run that has started is left alone. To stop that one, release the lock that its `lock_id` names.
     """
     stop_waiting(store().client, id, actor=by_api(asked.reason))
+    return observe.run(store().client, id)
+
+
+@bp.post("/<id>/proceed")
+@operation()
+def proceed(id: Id, asked: Proceed) -> observe.Run:
+    """Start a run that waits for the runs in its `after`, although they have not succeeded."""
+    followers.proceed(store().client, id, actor=by_api(asked.reason))
     return observe.run(store().client, id)
 
 

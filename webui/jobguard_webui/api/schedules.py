@@ -103,6 +103,9 @@ class Fires(msgspec.Struct, frozen=True, kw_only=True):
     fires: list[Fire]
 
 
+NoAfter = Annotated[bool, msgspec.Meta(description="Do not wait for the jobs in the policy after.")]
+
+
 class Backfill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The window from `start` until just before `end`, and the number of runs that its preview counted."""
 
@@ -110,6 +113,7 @@ class Backfill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     end: Moment
     count: int
     reason: str = ""
+    no_after: NoAfter = False
 
 
 class Backfilled(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,7 +202,9 @@ def plan_backfill(id: Id, asked: Backfill) -> Backfilled:
     """
     job = observe.job_of(id)
     window = (utc(asked.start), utc(asked.end))
-    planned = schedules.backfill(store().client, job, *window, count=asked.count, actor=by_api(asked.reason))
+    planned = schedules.backfill(
+        store().client, job, *window, count=asked.count, actor=by_api(asked.reason), no_after=asked.no_after
+    )
     raised = warnings.of_hold(store().client)
     return Backfilled(job=job, planned=[run.nominal for run in planned], warnings=texts(raised))
 
@@ -206,7 +212,7 @@ def plan_backfill(id: Id, asked: Backfill) -> Backfilled:
 @bp.get("/schedules/<id>/fires")
 @operation()
 def fires(id: Id, count: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 5) -> Fires:
-    """List when a job is due next. A note says if a change of the clocks matters for a time."""
+    """List when a job is due next. A note is about business days, other jobs or a change of the clocks."""
     job = observe.job_of(id)
     return Fires(job=job, fires=read(observe.upcoming_fires, job, count))
 

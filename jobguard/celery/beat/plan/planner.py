@@ -24,13 +24,15 @@ from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, Stale,
 from jobguard.celery.beat.plan import planning
 from jobguard.celery.beat.plan.planning import PlanFacts
 from jobguard.celery.beat.schedule.definitions import READ_TOGETHER, Definitions, Installation, Planned
-from jobguard.celery.beat.schedule.job import occurrence_text
+from jobguard.celery.beat.schedule.job import ScheduledJob, occurrence_text
 from jobguard.celery.beat.send.dispatcher import Dispatcher
 from jobguard.errors import ServerError
 from jobguard.etcd.txn import put_op
 from jobguard.inputs.masking import error_text
 from jobguard.jobs.times import next_look
+from jobguard.observe.facts.awaited import Leader, times_awaited
 from jobguard.runs import beat_transactions
+from jobguard.runs.after import After
 from jobguard.runs.backlog import Backlog, backlog_of, is_lined_up
 from jobguard.runs.holds import HoldPhase, HoldState
 from jobguard.runs.keys import HOLD
@@ -354,7 +356,15 @@ class Planner:
             leads_since=self._leads_since,
             waited_at=self.dispatcher.waited_at,
             hold=self.definitions.hold,
+            after=partial(self._after, planned.job),
         )
+
+    def _after(self, job: ScheduledJob, nominal: datetime) -> After:
+        if not job.policy.after:
+            return {}
+        planned = {name: self.definitions.planned.get(name) for name in job.policy.after}
+        leaders = {name: Leader(it.job.times, it.since) if it else None for name, it in planned.items()}
+        return times_awaited(self.store.reader, leaders, job.times, nominal)
 
     def _reconcile_alone(self, name: str, now: datetime) -> None:
         self.definitions.read_again([name])
@@ -394,7 +404,12 @@ class Planner:
         return [
             Seen(record, revision, revision)
             for record in plan.opens
-            if not record.takes_turns and not record.published and record.occurrence not in written.left_out
+            if not (
+                record.takes_turns
+                or record.awaits
+                or record.published
+                or record.occurrence in written.left_out
+            )
         ]
 
 

@@ -1,11 +1,11 @@
 """Decide which runs of one job are due, and which of them start. `planner` does the reading and writing.
 
 Invariant: this module reads no clock and no store. It asks only a polled schedule, through
-`ScheduledJob.due`.
+`ScheduledJob.due`, and `PlanFacts.after`.
 """
 
 import heapq
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -15,6 +15,7 @@ from jobguard.celery.beat.schedule.job import MOVED, ScheduledJob
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.times import Due, Missed, next_look, period_after
 from jobguard.operate.moved_times import unless_kept_back
+from jobguard.runs.after import After, awaiting
 from jobguard.runs.backlog import Backlog
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
@@ -28,7 +29,7 @@ _PERIOD_MIN = timedelta(seconds=2)
 The leader publishes at most two waiting runs of a job per second, so a faster job would never catch up.
 """
 _QUEUED = "another run of the job is waiting already; overlap is queue-one"
-_BEHIND = "the job is still working off earlier runs, too slowly to catch up"
+BEHIND = "the job is still working off earlier runs, too slowly to catch up"
 _OTHER_ZONE = "the job has had the run of this local time, before its time zone was changed"
 _FAULTY = "planning the job failed when it was due, and the leading beat's log has the error"
 
@@ -44,7 +45,7 @@ class PlanFacts:
     that nonce, or empty if messages have to wait. `hold` is the latest hold, which is over.
 
     This beat has been planning without a break since `leads_since`, and a message last waited long for the
-    broker at `waited_at`.
+    broker at `waited_at`. `after` returns what a run of a planned time has to wait for.
     """
 
     job: ScheduledJob
@@ -62,6 +63,7 @@ class PlanFacts:
     hold: HoldState = NO_HOLD
     leads_since: datetime | None = None
     waited_at: datetime | None = None
+    after: Callable[[datetime], After] = lambda _: {}
 
     def why_held_up(self, nominal: datetime) -> str:
         """Return why a run was not planned in time although this beat led; an empty string if it did not."""
@@ -173,6 +175,8 @@ def _started(
     if objection := _why_not_started(facts, run):
         verdict, ground, reason = objection
         return _never_opened(facts, run, verdict, ground, reason)
+    if after := facts.after(nominal):
+        return awaiting(run, after, now)
     # A worker's claim looks only at runs of the same name, so the beat keeps these two apart.
     if run.overlap == "skip" and before_rename.runs:
         if any(started for _, started in before_rename.runs):
@@ -181,7 +185,7 @@ def _started(
         run = replace(run, overlap="wait", planner="")
     if admitted := backlog.admit(run, now, job.timing.expiry(now), is_patient=_is_patient(job, nominal)):
         return admitted
-    reason = _QUEUED if run.takes_turns else _BEHIND
+    reason = _QUEUED if run.takes_turns else BEHIND
     return _never_opened(facts, run, Verdict.SKIPPED, Ground.IN_THE_WAY, reason)
 
 

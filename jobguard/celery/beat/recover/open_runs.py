@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
 
@@ -20,12 +20,30 @@ class OpenRuns:
     """The open runs and their claims, as read from the store at one revision.
 
     `stops` are the keys of attempts that operators have released. The workers' `lock_leases` are read with
-    the runs, to save a request.
+    the runs, to save a request. The runs that are `awaiting` other jobs are not among the `states`.
     """
 
     states: dict[Occurrence, RunState]
     stops: Collection[KeyValue] = ()
     lock_leases: Collection[KeyValue] = ()
+    awaiting: dict[Occurrence, Seen[Open]] = field(default_factory=dict)
+
+    @classmethod
+    def of(
+        cls,
+        states: dict[Occurrence, RunState],
+        stops: Collection[KeyValue],
+        lock_leases: Collection[KeyValue],
+    ) -> OpenRuns:
+        awaiting = {
+            run: state.open for run, state in states.items() if state.open and state.open.record.awaits
+        }
+        others = {run: state for run, state in states.items() if run not in awaiting}
+        return cls(others, stops, lock_leases, awaiting)
+
+    @cached_property
+    def every(self) -> dict[Occurrence, Seen[Open]]:
+        return self.opened | self.awaiting
 
     @cached_property
     def opened(self) -> dict[Occurrence, Seen[Open]]:

@@ -104,12 +104,13 @@ class _StoredJob(NamedTuple):
 class Planned:
     """A job that the leader plans.
 
-    Its definition was stored at `revision`, and it is planned up to `cursor`.
+    Its definition was stored at `revision`. It has had its times `since` then, and is planned up to `cursor`.
     """
 
     job: ScheduledJob
     revision: int
     cursor: Seen[Cursor]
+    since: datetime
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +121,7 @@ class Installation:
     """
 
     job: ScheduledJob
+    since: datetime
     cursor: Cursor
     step: Transaction[Led]
     what: str
@@ -338,9 +340,9 @@ class Definitions:
         self._jobs = None
         self.rows.forget_finished(name)
 
-    def _plan_by(self, job: ScheduledJob, revision: int, cursor: Seen[Cursor]) -> None:
+    def _plan_by(self, job: ScheduledJob, revision: int, cursor: Seen[Cursor], since: datetime) -> None:
         """Have a job planned from `cursor` on. Its definition is in the store since `revision`."""
-        self.planned[job.name] = Planned(job, revision, cursor)
+        self.planned[job.name] = Planned(job, revision, cursor, since)
         self._jobs = None
 
     def _note_shadowed(self, record: StoredSchedule) -> None:
@@ -360,7 +362,9 @@ class Definitions:
         start = cursor.record if cursor else first_cursor(old.record, self.registration.owner)
         start = msgspec.structs.replace(start, nominal=max(start.nominal, old.record.since))
         job = replace(job, carried=old.record.carried) if old.record.carried else job
-        self._plan_by(job, old.mod_revision, Seen(start, cursor.mod_revision if cursor else 0))
+        self._plan_by(
+            job, old.mod_revision, Seen(start, cursor.mod_revision if cursor else 0), old.record.since
+        )
 
     def _job_of_other_code(self, own: ScheduledJob | None, record: StoredSchedule) -> ScheduledJob | None:
         """Return the job for a definition from other code; None if this beat cannot make its message.
@@ -407,7 +411,7 @@ class Definitions:
         new = msgspec.structs.replace(old.record, fingerprint=ended.fingerprint, disabled=True, by=host)
         following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
         step = self._install_step(new, following, old, cursor, now)
-        return Installation(stored_job(new), following, step, "because it was disabled")
+        return Installation(stored_job(new), new.since, following, step, "because it was disabled")
 
     # --- writing the code's definition ---
 
@@ -425,9 +429,9 @@ class Definitions:
             since = old.record.since
             following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
             if old.record.says_the_same(self._definition(job, since)):
-                self._plan_by(job, old.mod_revision, cursor)
+                self._plan_by(job, old.mod_revision, cursor, since)
                 return None
-        elif old and (calendar := by_calendar(self.store.client, old.record, job.times, reached, now)):
+        elif old and (calendar := by_calendar(self.store.reader, old.record, job.times, reached, now)):
             job = replace(job, carried=calendar.carried)
             since = calendar.since
             following = Cursor(nominal=since, nonce=secrets.token_hex(8), cluster=self.store.cluster)
@@ -446,7 +450,7 @@ class Definitions:
             changes = f"; it stays paused, because it is the renamed job {former}"
         missed = self._left_behind(new, old, cursor, calendar, now)
         step = self._install_step(new, following, old, cursor, now, missed, pause)
-        return Installation(job, following, step, f"task {job.task}{changes}", pause)
+        return Installation(job, since, following, step, f"task {job.task}{changes}", pause)
 
     def _continuing(self, job: ScheduledJob, former: str) -> ScheduledJob:
         """Return a renamed job that is owed the runs which were not planned under its `former` name."""
@@ -549,7 +553,9 @@ class Definitions:
             name = installed.job.name
             if not isinstance(outcome, Written):
                 raise Stale(name)
-            self._plan_by(installed.job, outcome.revision, Seen(installed.cursor, outcome.revision))
+            self._plan_by(
+                installed.job, outcome.revision, Seen(installed.cursor, outcome.revision), installed.since
+            )
             if installed.pause:
                 self.controls[name] = Seen(installed.pause, outcome.revision)
             self.rows.note_installed(installed.job)

@@ -26,8 +26,9 @@ from jobguard.celery.beat.schedule.schedule_times import (
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.masking import error_text
 from jobguard.jobs.message_times import Timing, timing_of
-from jobguard.jobs.policy import Policy, policy_of, stale_names, suggest
-from jobguard.jobs.times import DAY, Cron, times_of, within
+from jobguard.jobs.order import PERIOD_MIN
+from jobguard.jobs.policy import Policy, check_all, policy_of, stale_names, suggest
+from jobguard.jobs.times import DAY, Cron, Every, times_of, within
 from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, StoredSchedule, digest_of
 from jobguard.settings import Settings
 
@@ -61,8 +62,7 @@ def read_entries(
 ) -> Reading:
     """Return the jobs of these beat entries. Raises ConfigurationError for a mistake in jobguard_jobs."""
     # Check all policies first. A worker does not start with a wrong one either.
-    for name in settings.jobs:
-        policy_of(settings.jobs, name)
+    check_all(settings.jobs)
     reading = Reading(stale_policies=stale_names(settings.jobs, schedule))
     for name, entry in schedule.items():
         try:
@@ -92,6 +92,8 @@ def job_of(
     `own_policies` names those that are set for this job, and not for all.
     """
     times = within(times_said(name, entry.schedule, policy), None, policy.until)
+    if policy.after and isinstance(times, Every) and times.period < PERIOD_MIN:
+        raise ConfigurationError(f"beat entry {name!r} has after, so its interval must be a minute or more")
     deadline = app.conf.beat_cron_starting_deadline if isinstance(times, Cron) else None
     return ScheduledJob(
         name=name,

@@ -39,7 +39,7 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError, LeaseNotFound, LockLost, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd import wire
 from jobguard.etcd.txn import put_op
-from jobguard.jobs.policy import policy_of
+from jobguard.jobs.policy import policy_in_worker
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.failover import JournalEntry
 from jobguard.runs.transaction_parts import Transaction
@@ -72,7 +72,7 @@ class PoolProcess:
         self.pid = os.getpid()
         self.settings = settings
         self.keys = Keys(settings.namespace)
-        self.policy = cache(partial(policy_of, settings.jobs))
+        self.policy = cache(partial(policy_in_worker, settings.jobs))
         self.client = Client.from_settings(settings)
         self.completion_leases = CompletionLeases(self.client)
         self.directory = directory

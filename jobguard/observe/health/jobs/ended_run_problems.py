@@ -38,7 +38,11 @@ SKIPS_FOR = timedelta(minutes=1)
 
 _DROPPED_LATELY = timedelta(minutes=10)
 _PRINTED_MAX = 300
-_BY_GROUND = {Ground.NOT_PUBLISHED: Kind.NEVER_SENT, Ground.RESTORED: Kind.RESTORED}
+_BY_GROUND = {
+    Ground.NOT_PUBLISHED: Kind.NEVER_SENT,
+    Ground.RESTORED: Kind.RESTORED,
+    Ground.AFTER: Kind.GAVE_UP,
+}
 
 
 def problems_of_ended_runs(

@@ -33,6 +33,17 @@ from jobguard.runs.summary.setbacks import Recent, Setback
 FindRoute = Callable[[str, str], Route]
 
 
+class Obstacle(msgspec.Struct, frozen=True):
+    """The job, and its planned time if it has one, for whose success a run waits in vain.
+
+    It `may_be_repeated` if that run has ended, and nothing suggests that its work was done in another way.
+    """
+
+    job: str
+    nominal_time: datetime | None
+    may_be_repeated: bool = False
+
+
 class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     """How a job stands.
 
@@ -62,7 +73,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     - `by_hosts`: hosts start it themselves, so no beat can start or repeat it.
     - `started_by` is then "command", "function" or "apscheduler", if it is known.
     - `episode` sums up its recent failures, and `setbacks` has the work that is undone.
-    - `usual_seconds` is how long a run usually takes until its verdict.
+    - `usual_seconds` is how long a run usually takes until its verdict, and `last_seconds` the latest one.
     - `usual_total_seconds` counts until its last subtask has ended.
     """
 
@@ -102,6 +113,9 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     # A clock that was ahead has stopped the job until this time.
     planned_until: datetime | None = None
     route: Route | None = None
+    obstacle: Obstacle | None = None
+    # These jobs wait for this one by the policy `after`, directly or not, the nearest first.
+    followers: list[str] = []
     # The job is disabled in the project's own scheduler.
     disabled: bool = False
     paused: bool = False
@@ -133,6 +147,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     # that. People are shown `last_success_at`, which also counts later runs.
     succeeded_at: datetime | None = None
     last_success_at: datetime | None = None
+    last_seconds: float | None = None
     usual_seconds: float | None = None
     usual_total_seconds: float | None = None
     # The first run that is not planned yet is due then, and `spread` holds it back by `delay_seconds`. The

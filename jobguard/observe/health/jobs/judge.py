@@ -62,6 +62,11 @@ def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
     return _idle_clean_up(health) if job.job == CLEAN_UP else health
 
 
+def with_problem(job: JobHealth, problem: JobHealth) -> JobHealth:
+    """Return the weightier of a job's problem so far, and one that depends on other jobs."""
+    return max(job, problem, key=_weight) if job.troubled else problem
+
+
 def _problems(
     job: JobHealth, facts: JobFacts, overdue: Sequence[Late], find: FindRoute, now: datetime
 ) -> Iterator[JobHealth | None]:
@@ -81,7 +86,7 @@ def _problems(
 def _weight(job: JobHealth) -> _Weight:
     """Rank a problem by what it leads to, so that none hides a louder one."""
     if job.kind is None or job.kind.row.level is ADVICE:
-        return _Weight.RUN_WAITS if job.kind is Kind.WAITING else _Weight.ADVICE
+        return _Weight.RUN_WAITS if job.kind in (Kind.WAITING, Kind.AWAITS) else _Weight.ADVICE
     if job.kind is Kind.STOPPED:
         return _Weight.ALARM_IF_STOPPED if job.must_alarm else _Weight.FAILS_STATUS
     if not job.kind.row.event:
@@ -124,6 +129,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         succeeded_at=undone.succeeded_at if undone else summary.succeeded_at,
         last_success_at=_last_success(facts),
         closed_at=facts.closed.at if facts.closed else None,
+        last_seconds=summary.took[-1] if summary.took else None,
         usual_seconds=usual(summary.took),
         usual_total_seconds=usual(facts.total_durations or summary.took),
         due_next=facts.due_next,
@@ -168,6 +174,9 @@ def _with_last_run(job: JobHealth, last: Done) -> JobHealth:
         job,
         state="well" if last.is_broadcast else job.state,
         last_run=last.nominal,
+        last_seconds=max((last.finished - last.started).total_seconds(), 0.0)
+        if last.started
+        else job.last_seconds,
         last_verdict=str(last.verdict),
         last_succeeded=last.verdict is Verdict.RAN or last.is_broadcast,
         failed_in_a_row=0 if last.is_fine else job.failed_in_a_row,

@@ -126,14 +126,14 @@ class PlannedJobs:
             if planned and now - planned > GRACE:
                 schedule = self.schedules.records[job]
                 if (due := self._unpaused(schedule, planned)) and now - due > GRACE + schedule.delay:
-                    yield _late(Occurrence(job, due), Kind.NOT_PLANNED, why, now - due)
+                    yield late_run(Occurrence(job, due), Kind.NOT_PLANNED, why, now - due)
         for job, (_, planned) in self._at_hosts.items():
             due = planned
             control = self.controls.records.get(job)
             if due and control and (control.pauses(now) or not control.began_after(due)):
                 due = self._unpaused(self.of_hosts.records[job], due)
             if due and now - due > self.of_hosts.records[job].patience:
-                yield _late(Occurrence(job, due), Kind.NO_HOST, "no host has started it", now - due)
+                yield late_run(Occurrence(job, due), Kind.NO_HOST, "no host has started it", now - due)
 
     def planned_ahead(self, now: datetime) -> Iterator[Late]:
         """Yield the next run of each job that the beat passes over, because a clock had jumped ahead."""
@@ -146,7 +146,7 @@ class PlannedJobs:
             # The run at the cursor itself has a record. It has only come early.
             if following < until and not (control and control.pauses(now)):
                 why = f"a clock was ahead, so no run is planned until after {clock(until, with_date=True)}"
-                late = _late(Occurrence(job, following), Kind.NOT_PLANNED, why, timedelta())
+                late = late_run(Occurrence(job, following), Kind.NOT_PLANNED, why, timedelta())
                 yield replace(late, planned_until=until)
 
     def _due_at_beats(self, job: str) -> datetime | None:
@@ -255,7 +255,7 @@ def late_runs(
             continue
         if not record.unguarded:
             schedule = jobs.schedules.records.get(record.job)
-            late = _late(record.occurrence, *_why_unstarted(record, schedule, state.gave_way), now - due)
+            late = late_run(record.occurrence, *_why_unstarted(record, schedule, state.gave_way), now - due)
             late = replace(late, task=record.task, queue=record.queue, error=record.send_error)
             late = replace(late, requested_at=record.requested_at)
             allowed_s = _allowed_s(record, schedule, due)
@@ -272,7 +272,7 @@ def _ready_to_start(
     busy = {run.job for run, state in states.items() if state.begun}
     sent = {run.job for run, state in states.items() if state.open and state.open.record.planner}
     for state in states.values():
-        if state.open is None or state.was_claimed or state.open.record.waiting:
+        if state.open is None or state.was_claimed or state.open.record.waiting or state.open.record.awaits:
             continue
         record = state.open.record
         waits_for_turn = record.takes_turns and not state.begun
@@ -320,7 +320,7 @@ def _could_start(record: Open) -> datetime:
     return first_sent if waited and first_sent else record.nominal
 
 
-def _late(occurrence: Occurrence, kind: Kind, why: str, behind: timedelta) -> Late:
+def late_run(occurrence: Occurrence, kind: Kind, why: str, behind: timedelta) -> Late:
     return Late(
         job=occurrence.job,
         nominal_time=occurrence.nominal,
