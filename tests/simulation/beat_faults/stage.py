@@ -53,7 +53,9 @@ class Stage(simulated.Stage):
         self._term = 0
         self.store.on_changes = lambda _: self._note_leader()
         outside.install()
-        mailbox = SimpleNamespace(name="mailto", tags=(), has_incidents=False, deliver=self.alarms.append)
+        mailbox = SimpleNamespace(
+            name="mailto", tags=(), has_incidents=False, url_digest="", deliver=self.alarms.append
+        )
         mock.patch.object(notify, "services", return_value=[mailbox]).start()
         mock.patch.object(heartbeat, "call", side_effect=lambda _: self._note("heartbeat")).start()
         mock.patch.object(heartbeat, "HEARTBEAT_S", _HEARTBEAT_S).start()

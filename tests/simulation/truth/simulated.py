@@ -55,7 +55,9 @@ class Simulated(simulated.Stage):
         self.project, self.ledger, self.seen = project, Ledger(), Seen()
         self._application = Application(project, self.ledger, self.process_name)
         self._remedy, self._reacts_s, self._started = Remedy.NONE, inf, 0
-        mailbox = SimpleNamespace(name="mailto", tags=(), has_incidents=False, deliver=self._on_message)
+        mailbox = SimpleNamespace(
+            name="mailto", tags=(), has_incidents=False, url_digest="", deliver=self._on_message
+        )
         mock.patch.object(notify, "services", return_value=[mailbox]).start()
         mock.patch.object(webhook, "call", self._on_webhook).start()
         self.kernel.run(_dawn(project))

@@ -25,7 +25,7 @@ def begin_on_monday(ledger: Ledger) -> None:
     def deliver(message: Any) -> None:
         ledger.mails.append(Mail(now(), message.kind, message.subject, message.title, message.body))
 
-    mailbox = SimpleNamespace(name="mailto", tags=(), has_incidents=False, deliver=deliver)
+    mailbox = SimpleNamespace(name="mailto", tags=(), has_incidents=False, url_digest="", deliver=deliver)
     mock.patch.object(notify, "services", return_value=[mailbox]).start()
     mock.patch.object(standard_library, "EPOCH", _MONDAY_S + DAWN_S).start()
 
