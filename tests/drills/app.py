@@ -5,8 +5,8 @@ import json
 import math
 import os
 import signal
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -83,11 +83,15 @@ def _schedule() -> dict[str, dict[str, Any]]:
 def _delay_replies(transit_s: float) -> None:
     """Let each reply to remote control arrive late, without holding up the worker."""
     reply = Node.reply
+    # A worker sends its replies in turn on one connection. A second thread would first have to open another.
+    sender = ThreadPoolExecutor(1)
+
+    def send(due: float, *args: Any, **kwargs: Any) -> None:
+        time.sleep(max(due - time.monotonic(), 0.0))
+        reply(*args, **kwargs)
 
     def reply_later(*args: Any, **kwargs: Any) -> None:
-        timer = threading.Timer(transit_s, reply, args, kwargs)
-        timer.daemon = True
-        timer.start()
+        sender.submit(send, time.monotonic() + transit_s, *args, **kwargs)
 
     Node.reply = reply_later
 
