@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from jobguard.errors import ConfigurationError
 from jobguard.etcd.endpoints import Node
 from jobguard.etcd.http import AnswerLost, Connection, Endpoint, HttpAnswer, NotConnected
 from tests.etcd.scripted_server import answering
@@ -148,7 +149,7 @@ def test_a_connection_that_a_signal_left_half_made_is_collected_without_an_error
     def interrupted(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("jobguard.etcd.http.HTTPConnection", interrupted)
+    monkeypatch.setattr("jobguard.etcd.http._connect", interrupted)
     with pytest.raises(KeyboardInterrupt):
         Connection(Endpoint.parse("127.0.0.1:1"), 1)
 
@@ -176,3 +177,23 @@ def test_endpoints_are_read_as_people_write_them() -> None:
 def test_the_host_is_named_as_in_the_url(url: str) -> None:
     """A proxy in front of a store refuses an IPv6 address without its brackets."""
     assert f"\r\nHost: {url.removeprefix('http://')}\r\n".encode() in Endpoint.parse(url).request("/", b"")
+
+
+@pytest.mark.parametrize(
+    ("written", "url"),
+    [
+        ("HTTP://Store.Example", "http://store.example:2379"),
+        ("Straße.example:1", "http://xn--strae-oqa.example:1"),
+        ("http://[FE80::1%25eth0]:1", "http://[fe80::1%eth0]:1"),
+        ("http://[fe80::1%Eth0]:1", "http://[fe80::1%Eth0]:1"),
+        ("http://store_1.:", "http://store_1.:2379"),
+    ],
+)
+def test_an_endpoint_has_one_spelling(written: str, url: str) -> None:
+    assert Endpoint.parse(written).url == url
+
+
+@pytest.mark.parametrize("url", ["a:b", "a:65536", "[::1", "a b:1", "http://", "ftp://a", "a:1/v3"])
+def test_what_is_no_endpoint_is_refused(url: str) -> None:
+    with pytest.raises(ConfigurationError, match=r"^endpoint "):
+        Endpoint.parse(url)
