@@ -1,12 +1,28 @@
 """The state machine gives the same answers as a simple list of all versions."""
 
+from collections.abc import Callable
+from unittest.mock import patch
+
 import msgspec
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from jobguard_store.machine import keyspace
 from jobguard_store.machine.apply import Machine
-from jobguard_store.machine.commands import Command, Origin, Put, Range, Txn, decode, encode
+from jobguard_store.machine.commands import (
+    Command,
+    Compact,
+    DeleteRange,
+    Origin,
+    Put,
+    Range,
+    SortOrder,
+    SortTarget,
+    Txn,
+    decode,
+    encode,
+)
 from jobguard_store.machine.txn import writes
 from tests.store.machine.commands import TERM, commands, histories, ranges, txns
 from tests.store.machine.digest import digest_of
@@ -81,3 +97,55 @@ def test_two_nodes_end_in_the_same_state(history: list[Command]) -> None:
 def test_a_command_survives_the_log(command: Command) -> None:
     origin = Origin(member=2**64 - 1, boot=7, sequence=2**40)
     assert decode(encode(origin, command)) == (origin, command)
+
+
+def restarted(machine: Machine) -> Machine:
+    """Load the records in key order, as a node does from its data file or from a snapshot."""
+    return Machine.restore(
+        revision=machine.revision,
+        compact_revision=machine.compact_revision,
+        records=iter(machine.keys),
+        leases={lease: machine.leases.ttl(lease) or 0 for lease in machine.leases.ids()},
+        alarms=machine.alarms,
+        auth=machine.auth,
+    )
+
+
+many_keys = st.integers(0, 40).map(lambda number: b"%02d" % number)
+many_puts = st.builds(Put, key=many_keys)
+revisions = st.just(0) | st.integers(1, 60)
+steps = st.one_of(
+    many_puts,
+    st.builds(Txn, success=st.lists(many_puts, max_size=6, unique_by=lambda put: put.key).map(tuple)),
+    st.builds(DeleteRange, key=many_keys, range_end=st.just(b"")),
+    st.builds(Compact, revision=revisions),
+    st.sampled_from([restarted, Machine.copy]),
+)
+latest_first = st.builds(
+    Range,
+    key=st.sampled_from([b"\0", b"05", b"2"]),
+    range_end=st.sampled_from([b"\0", b"35"]),
+    limit=st.integers(0, 5),
+    sort_order=st.just(SortOrder.DESCEND),
+    sort_target=st.just(SortTarget.MOD),
+    min_mod_revision=revisions,
+    max_mod_revision=revisions,
+    min_create_revision=st.sampled_from([0, 0, 10]),
+)
+
+
+@settings(max_examples=200, deadline=None)
+@given(st.lists(steps, min_size=20, max_size=60), st.lists(latest_first, min_size=5, max_size=10))
+def test_the_latest_records_equal_the_models_across_restarts_snapshots_and_compactions(
+    history: list[Command | Callable[[Machine], Machine]], asked: list[Range]
+) -> None:
+    machine, model = Machine(), Model()
+    with patch.object(keyspace, "CHUNK_KEYS", 7):
+        for step in history:
+            if callable(step):
+                machine = step(machine)
+            else:
+                machine.apply(step, TERM)
+                model.apply(step, TERM)
+    for ask in asked:
+        assert plain(machine.range(ask)) == plain(model.range(ask, model.revision))

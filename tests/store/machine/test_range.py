@@ -179,3 +179,12 @@ def test_newer_records_are_found_among_the_latest_writes_as_by_a_search(
             wanted = [each for each in whole if each.mod_revision >= since and b"2" <= each.key < b"8"]
             assert list(found.kvs) == wanted
             assert found.count == sum(b"2" <= each.key < b"8" for each in whole)
+
+
+def test_the_latest_records_cost_the_limit_and_not_the_interval(store: Started) -> None:
+    store.put(*(f"{number * 7 % 1000:03d}" for number in range(1000)))
+    keys = store.machine.keys
+    looked = keys._records = Looked(keys._records)
+    latest = Range(*ALL, limit=2, sort_order=SortOrder.DESCEND, sort_target=SortTarget.MOD)
+    assert store.keys(latest) == ["993", "986"]
+    assert looked.looks == 0
