@@ -15,6 +15,10 @@ from jobguard.system.clock import boottime
 
 STORE_TIMEOUT_S = 2.0
 
+# A beat ticks every second or two, unless it waits for the store.
+_FRESH_S = 5.0
+
+_HEALTHY = ("leader", "follower")
 _NEED_A_RESTART = ("stalled", "scheduler hangs", "two stores")
 
 
@@ -34,7 +38,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def exit_code(self) -> int:
-        if self.state in ("leader", "follower"):
+        if self.state in _HEALTHY:
             return 0
         return 1 if self.state in (*_NEED_A_RESTART, "stands back", "no beat") else 6
 
@@ -53,11 +57,15 @@ def health(call: Invocation) -> None:
 
 
 def _health_of_local_beats(client: Client) -> Health:
-    store_error = _why_no_store(client)
+    pulses = beat_pulse.beats(client.namespace)
+    store_error = ""
+    if not (pulses and all(_vouches_for_store(pulse, client) for pulse in pulses)):
+        store_error = _why_no_store(client)
+        pulses = beat_pulse.beats(client.namespace)
     outage: BeatState = "no quorum" if client.endpoints.kind.has_nodes else "no store"
     beats = [
         _beat_health(pulse, outage if store_error else None)
-        for pulse in beat_pulse.beats(client.namespace)
+        for pulse in pulses
         if not pulse.has_other_store(client.known_cluster_id, client.urls)
     ]
     if not beats:
@@ -70,6 +78,12 @@ def _health_of_local_beats(client: Client) -> Health:
         summary=f"{worst.state}, last tick {worst.last_tick_seconds:.1f} s ago (pid {worst.pid}){trouble}",
         beats=beats,
     )
+
+
+def _vouches_for_store(beat: beat_pulse.Beat, client: Client) -> bool:
+    """Return whether the beat has just found this store in order, so that no request is needed."""
+    is_fresh = 0 <= boottime() - beat.at < _FRESH_S
+    return is_fresh and beat.state in _HEALTHY and beat.has_urls(client.urls)
 
 
 def _beat_health(beat: beat_pulse.Beat, outage: BeatState | None) -> BeatHealth:

@@ -64,7 +64,10 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True):
         if self.state == "two stores":
             return False
         is_other_cluster = bool(cluster_id) and self.cluster_id not in (0, cluster_id)
-        return is_other_cluster and self.urls_checksum != _checksum(urls)
+        return is_other_cluster and not self.has_urls(urls)
+
+    def has_urls(self, urls: Sequence[str]) -> bool:
+        return self.urls_checksum == _checksum(urls)
 
 
 def _checksum(urls: Sequence[str]) -> int:

@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from jobguard.cli import main
+from jobguard.errors import Unavailable
 from jobguard.system import beat_pulse
 from jobguard.system.clock import boottime
 from tests.harness.beats import beats
@@ -126,3 +127,24 @@ def test_a_beat_runs_without_a_folder_for_its_pulse(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(tempfile, "tempdir", "/nowhere")
     beat_pulse.Pulse("mine").tick("leader", "")
     assert beat_pulse.beats("mine") == []
+
+
+def test_a_probe_trusts_only_a_fresh_and_healthy_pulse_of_its_own_urls(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def down(*_: object) -> None:
+        raise Unavailable("the store was asked")
+
+    monkeypatch.setattr("jobguard.cli.health.probe_store", down)
+    monkeypatch.setattr("jobguard.cli.health._FRESH_S", 3600)
+    pulse = beat_pulse.Pulse(bench.namespace, bench.client.urls)
+    pulse.tick("leader")
+    assert told(bench, 0, "leader, last tick")
+    assert told(bench, 6, "the store was asked", "--endpoints", "http://127.0.0.1:1")
+    pulse.tick("no broker", "refused")
+    assert told(bench, 6, "the store was asked")
+    pulse.tick("follower")
+    assert told(bench, 0, "follower, last tick")
+    monkeypatch.setattr("jobguard.cli.health._FRESH_S", 0)
+    assert told(bench, 6, "the store was asked")
+    pulse.close()
