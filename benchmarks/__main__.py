@@ -29,6 +29,7 @@ MODULES = {
     "config-reads": "config_reads",
     "config-wait": "config_wait",
     "database": "database",
+    "everyday": "everyday",
     "failover": "failover",
     "followers": "followers",
     "footprint": "footprint",

@@ -348,6 +348,8 @@ def config_of[T](client: EtcdClient, prefix: str, kind: type[T]) -> TypedConfig[
 
 def close_configs(client: EtcdClient) -> None:
     configs = list(_configs.get(client, {}).values())
+    if not configs:
+        return
     withdraw_reports(config._mirror for config in configs)
     for config in configs:
         config.close()

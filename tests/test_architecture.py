@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import jobguard
+from jobguard.cli import COMMANDS, quick_start
 from tests.harness.source_tree import MODULES, ROOT, SOURCES, within
 from tests.released import surface
 
@@ -342,3 +343,22 @@ def test_no_module_hides_its_clock_from_isolated_tests() -> None:
     """Under freezegun, testing/frozen_time.py replaces only a module's name `time`."""
     by_name = re.compile(r"^from time import .*monotonic", re.MULTILINE)
     assert [file.name for file in (ROOT / "jobguard").rglob("*.py") if by_name.search(file.read_text())] == []
+
+
+def test_only_a_commands_own_process_imports_lazily() -> None:
+    """A late import may meet a fork, gevent's patches, a signal handler, or the files of the next deploy."""
+    lazy = re.compile(r"^ *lazy (import|from) |__lazy_modules__|set_lazy_imports", re.MULTILINE)
+    with_lazy = {name for name, path in MODULES.items() if lazy.search(path.read_text())}
+    assert with_lazy == {"jobguard.cli", "jobguard.cli.quick_start", "jobguard.cli.run"}
+    users = {module for module in MODULES if "jobguard.cli.quick_start" in dict(imports(module))}
+    assert users == {"jobguard.cli"}
+
+
+def test_no_brief_command_forks_or_handles_signals() -> None:
+    reached = {str(COMMANDS[command.split()[0]][0]) for command in quick_start.BRIEF}
+    while more := {name for module in reached for name, _ in imports(module) if name in MODULES} - reached:
+        reached |= more
+    risky = {"os.fork", "os.posix_spawn", "signal.signal", "monkey.patch_all"}
+    for module in reached:
+        nodes = ast.walk(ast.parse(MODULES[module].read_text()))
+        assert not risky & {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)}, module

@@ -137,6 +137,22 @@ def why(error: JobguardError) -> str:
     return f"{text}. {next_step}" if next_step else text
 
 
+def failure_text(command: Sequence[str], ended: CommandEnded) -> str:
+    """Say why the run has failed; empty if it has not."""
+    if ended.error:
+        return f"{readable_argument(command[0])}: {ended.error}"
+    if ended.signal:
+        # Real-time signals have no name.
+        names = {known_signal.value: known_signal.name for known_signal in signal.Signals}
+        return f"the command was ended by {names.get(ended.signal, f'signal {ended.signal}')}"
+    return f"the command ended with exit code {ended.exit_code}" if ended.exit_code else ""
+
+
+def readable_argument(argument: str) -> str:
+    """Replace bytes that are no UTF-8, such as those of an old crontab, because the store keeps only text."""
+    return os.fsencode(argument).decode(errors="replace")
+
+
 def exit_like(ended: CommandEnded) -> NoReturn:
     """End this process with the command's exit code, or by the signal that has ended the command."""
     if ended.cut_short:

@@ -26,17 +26,19 @@ from jobguard.cli.foreground_command import (
     Foreground,
     end_by,
     exit_like,
+    failure_text,
+    readable_argument,
     say,
     why,
 )
 from jobguard.cli.options import about_options, read_settings, store_options
-from jobguard.cli.run_once import failure_text, readable_argument, run_once
 from jobguard.cli.run_with_lock import run_with_lock
 from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.jobs.host_times import seconds_in
 from jobguard.jobs.policy import NOTHING, About
-from jobguard.once import Once
+lazy from jobguard.cli.run_once import run_once
+lazy from jobguard.once import Once
 
 _REVOKE_S = 2.0
 

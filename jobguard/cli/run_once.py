@@ -6,7 +6,6 @@ its own try. A host that made no try exits with 0, unless it came too late for a
 """
 
 import math
-import os
 import signal
 import sys
 import threading
@@ -21,6 +20,7 @@ from jobguard.cli.foreground_command import (
     EndedBySignal,
     Foreground,
     environment,
+    failure_text,
     say,
     why,
 )
@@ -153,17 +153,6 @@ def _environment(job: Once, turn: Turn | None, store: Mapping[str, str | None]) 
     return environment(turn, **named, **checkpoint.variables(turn, store))
 
 
-def failure_text(command: Sequence[str], ended: CommandEnded) -> str:
-    """Say why the run has failed; empty if it has not."""
-    if ended.error:
-        return f"{readable_argument(command[0])}: {ended.error}"
-    if ended.signal:
-        # Real-time signals have no name.
-        names = {known_signal.value: known_signal.name for known_signal in signal.Signals}
-        return f"the command was ended by {names.get(ended.signal, f'signal {ended.signal}')}"
-    return f"the command ended with exit code {ended.exit_code}" if ended.exit_code else ""
-
-
 @contextmanager
 def _recording_the_end() -> Iterator[None]:
     """Say what this process waits for, if the store is unreachable when the command has ended."""
@@ -181,8 +170,3 @@ def _recording_the_end() -> Iterator[None]:
         ) from error
     finally:
         notice.cancel()
-
-
-def readable_argument(argument: str) -> str:
-    """Replace bytes that are no UTF-8, such as those of an old crontab, because the store keeps only text."""
-    return os.fsencode(argument).decode(errors="replace")

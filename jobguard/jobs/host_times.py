@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from jobguard.jobs.time_zones import zone_called
 from jobguard.jobs.times import DAY, Cron, Every, FromMidnight, cron, latest
 
-HostTimes = Cron | Every | FromMidnight
+type HostTimes = Cron | Every | FromMidnight
 
 EARLY_MAX = timedelta(seconds=30)
 ANOTHER_START = timedelta(seconds=50)

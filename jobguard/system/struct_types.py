@@ -14,7 +14,8 @@ import msgspec
 from jobguard.system.forks import PerProcess
 from jobguard.system.posix import IS_POSIX
 
-_alone = PerProcess(lambda: threading.Lock())
+# In a brief command, a field's type may be imported only now, and its module builds decoders, too.
+_alone = PerProcess(lambda: threading.RLock())
 if IS_POSIX:
     # A child must not inherit a decoder that is half built.
     os.register_at_fork(before=lambda: _alone.get().acquire(), after_in_parent=lambda: _alone.get().release())

@@ -46,7 +46,7 @@ _OF_DJANGO = (
     "django.views.debug",
 )
 PREPARED = {
-    "jobguard": ("jobguard.cli.run", "jobguard.observe", "ctypes", "encodings.idna"),
+    "jobguard": ("jobguard.cli.run", "jobguard.cli.run_once", "jobguard.observe", "ctypes", "encodings.idna"),
     "jobguard_store": ("jobguard_store.__main__", *_OF_A_NODE),
     "tests.processes.fillable": ("tests.processes.fillable", *_OF_A_NODE),
     "tests.harness.celery_command": _OF_CELERY,
