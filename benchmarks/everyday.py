@@ -18,12 +18,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from statistics import median
+
+from celery import Celery
 
 from benchmarks import viewers
+from benchmarks.apps import counted
 from benchmarks.other_builds import OtherBuild
 from benchmarks.report import table
-from benchmarks.session import Session, new_session, output_of
-from benchmarks.systems import ROOT, Jobguard, JobguardOnPostgresql, System
+from benchmarks.session import PATIENCE_S, Session, new_session, output_of
+from benchmarks.systems import ROOT, Jobguard, JobguardOnPostgresql, PlainCelery, System
 from benchmarks.turns import Ratio, Sample, take_turns
 from jobguard import observe, schedules
 from jobguard.observe.reader import Reader, under
@@ -65,6 +69,7 @@ def main() -> None:
         "backfill": backfill,
         "history": history,
         "lists": lists,
+        "plain-task": plain_task,
     }
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--only", action="append", choices=parts, help="may be repeated")
@@ -132,7 +137,7 @@ def lists(both: Deployments, options: argparse.Namespace) -> Iterator[Row]:
     store = both[OURS]
     viewers.fill(store.client, options.jobs, 2 * options.jobs)
     endpoints = list(store.scenario.store)
-    for arguments in (("jobs", viewers.name(1)), ("runs", "show", viewers.name(1))):
+    for arguments in (("jobs", viewers.name(0)), ("runs", "show", viewers.name(1))):
         at_store = (*arguments, "--endpoints", ",".join(endpoints))
         turns = {name: partial(_command, system, at_store) for name, system in both.items()}
         yield _compared(f"`{' '.join(arguments[:-1])} NAME`", "ms", turns, options.rounds)
@@ -144,6 +149,26 @@ def lists(both: Deployments, options: argparse.Namespace) -> Iterator[Row]:
         for path in ("/runs/went-wrong", "/schedules/", "/api/v1/schedules"):
             turns = {name: partial(page, viewers.Tab(url, path)) for name, url in urls.items()}
             yield _compared(f"`{path}`", "ms", turns, options.rounds)
+
+
+def plain_task(both: Deployments, options: argparse.Namespace) -> Iterator[Row]:
+    def instructions(system: PlainCelery) -> float:
+        system.configure(results=True, imports=(counted.__name__,))
+        system.start_worker(1)
+        system.wait(system.is_ready, "the worker")
+        server = system.scenario.server
+        with Celery(broker=f"{server}/0", backend=f"{server}/1", set_as_current=False) as app:
+            return median([app.send_task(counted.TASK).get(PATIENCE_S) for _ in range(50)])
+
+    with new_session() as session, ExitStack() as stack:
+        plain = instructions(PlainCelery(System("plain Celery", PlainCelery), session, stack))
+    ours, theirs = (instructions(system) - plain for system in both.values())
+    yield (
+        f"instructions in the pool process, beyond Celery's {plain:,.0f}",
+        ours,
+        theirs,
+        f"{ours / theirs:.2f}",
+    )
 
 
 def _backfill(system: Jobguard, seconds: float) -> Sample:

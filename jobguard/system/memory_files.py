@@ -19,7 +19,7 @@ import tempfile
 import time
 import weakref
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import lru_cache
 
@@ -86,6 +86,24 @@ class MemoryFiles:
         else:
             os.pwrite(self._file, whole, _place(slot, 1))
             os.pwrite(self._file, whole, _place(slot, 0))
+
+    def writer(self, name: str) -> Callable[[bytes], None]:
+        """Create a small file, and return a faster `write` for it, which need not look for its place."""
+        self.write(name)
+        entry = _entry(name)
+        slot = self._find(entry) or 0
+        file, at, first, second = self._file, slot * _ENTRY, _place(slot, 1), _place(slot, 0)
+        checksum = zlib.crc32(entry)
+
+        def write(content: bytes) -> None:
+            if os.pread(file, _ENTRY, at) != entry:
+                self.write(name, content)
+                return
+            whole = _HEAD.pack(len(content), zlib.crc32(content, checksum)) + content
+            os.pwrite(file, whole, first)
+            os.pwrite(file, whole, second)
+
+        return write
 
     def remove(self, name: str) -> None:
         entry = _entry(name)

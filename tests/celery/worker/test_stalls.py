@@ -153,6 +153,7 @@ def test_a_result_backend_that_hangs_is_named(
 
     if in_child:
         monkeypatch.setattr(rig.main.shared.directory, "main_pid", os.getppid())
+        monkeypatch.setattr(backend_waits, "_writers", {})
     monkeypatch.setattr("jobguard.celery.worker.wrap_tasks._wrap_class", Mock())
     task = rig.app.tasks["celery.backend_cleanup"]
     task.backend = Hanging(rig.app)
@@ -214,7 +215,7 @@ def test_a_task_that_waits_behind_batches_is_no_stall(rig: Rig) -> None:
 
 
 def test_the_wait_of_a_killed_process_is_forgotten(rig: Rig) -> None:
-    rig.main.shared.directory.note_backend_wait(NO_SUCH_PID, 0.0)
+    rig.main.shared.directory.backend_wait_writer(NO_SUCH_PID)(b"0.0")
     assert rig.stall_after(100) == ""
     assert rig.main.shared.directory.files.names("backend-") == []
 

@@ -1,8 +1,9 @@
 """Put faster functions in place of those that take most time. A fleet sees no difference."""
 
 import logging
+from collections.abc import Callable
 from contextlib import nullcontext
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from billiard import einfo
@@ -53,6 +54,9 @@ class _Files:
     def __init__(self, _descriptor: int) -> None:
         self._files: dict[str, bytes] = {}
         self.has, self.read = self._files.__contains__, self._files.get
+
+    def writer(self, name: str) -> Callable[[bytes], None]:
+        return partial(self.write, name)
 
     def names(self, prefix: str = "") -> list[str]:
         return [name.removeprefix(prefix) for name in self._files if name.startswith(prefix)]

@@ -6,6 +6,7 @@ Celery's main process cannot tell that from a long task or a slow hook. worker/s
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import wraps
 from typing import Any
 
@@ -19,6 +20,8 @@ _MARK = "__jobguard_waits__"
 
 # This has the start of each open call in the main process, where threads and greenlets run their tasks.
 _here: dict[object, float] = {}
+# A pool process never changes its worker. The key is its id, because a task may fork.
+_writers: dict[int, Callable[[bytes], None]] = {}
 
 
 def note_waits() -> None:
@@ -36,20 +39,36 @@ def waiting_since(directory: WorkerDirectory) -> list[float]:
 def _noted(store: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(store)
     def store_result(*args: Any, **kwargs: Any) -> Any:
-        directory = WorkerDirectory.opened()
-        pid = os.getpid()
-        if directory is None or directory.main_pid == pid:
+        write = _writers.get(os.getpid()) or _new_writer()
+        if write is None:
             call = object()
             try:
                 _here[call] = boottime()
                 return store(*args, **kwargs)
             finally:
                 _here.pop(call, None)
+        # The result must be stored even if a note fails. `suppress` would add to the cost of every task.
         try:
-            directory.note_backend_wait(pid, boottime())
+            try:  # noqa: SIM105
+                write(b"%r" % boottime())
+            except OSError:
+                pass
             return store(*args, **kwargs)
         finally:
-            directory.note_backend_wait(pid, None)
+            try:  # noqa: SIM105
+                write(b"")
+            except OSError:
+                pass
 
     setattr(store_result, _MARK, True)
     return store_result
+
+
+def _new_writer() -> Callable[[bytes], None] | None:
+    """Return how this process notes its waits for the main process, or None if it does not."""
+    directory = WorkerDirectory.opened()
+    pid = os.getpid()
+    if directory is not None and directory.main_pid != pid:
+        with suppress(OSError):
+            _writers[pid] = directory.backend_wait_writer(pid)
+    return _writers.get(pid)

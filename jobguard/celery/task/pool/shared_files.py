@@ -10,6 +10,7 @@ import math
 import os
 import secrets
 import struct
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import astuple, dataclass
 from enum import IntEnum
@@ -319,11 +320,9 @@ class WorkerDirectory:
         """Return why jobguard has killed a pool process, or "" if it has not."""
         return (self.files.read(f"killed-{pid}") or b"").decode()
 
-    def note_backend_wait(self, pid: int, since: float | None) -> None:
-        """Note the start of a wait, or with None its end. The file stays, because a new one costs more."""
-        # The task's result must be stored in any case.
-        with suppress(OSError):
-            self.files.write(f"backend-{pid}", b"" if since is None else repr(since).encode())
+    def backend_wait_writer(self, pid: int) -> Callable[[bytes], None]:
+        """Return a function that notes the start of a wait as a number, or with b"" its end."""
+        return self.files.writer(f"backend-{pid}")
 
     def backend_waits(self) -> list[float]:
         """Return since when processes have been waiting, and remove the notes of those that have ended."""

@@ -131,3 +131,14 @@ def test_a_frozen_process_holds_up_only_its_own_name_and_a_dead_one_nothing(
     status_of(pid)
     with files.locked("count", wait=False):
         assert files.read("count") is None
+
+
+def test_a_writer_writes_its_own_file_even_after_another_took_its_place(files: MemoryFiles) -> None:
+    write = files.writer("mine")
+    write(b"1")
+    assert files.read("mine") == b"1"
+    files.remove("mine")
+    assert files.names() == []
+    files.write("other", b"theirs")
+    write(b"2")
+    assert (files.read("mine"), files.read("other")) == (b"2", b"theirs")
