@@ -29,7 +29,7 @@ def measure(kind: Kind, waiting: int) -> float:
         settings = {"TEST_PERIOD": str(period_due_in(20)), "TEST_WAITING": str(waiting)}
         with beats(bench) as stage:
             stage.start(APP, **settings)
-            bench.worker("-c", "2", app=APP, **settings)
+            bench.worker("-c", "2", app=APP, ready=True, **settings)
             until(
                 lambda: sum(line["job"] == "report" for line in bench.journal()) >= NIGHTS, "two nights", 300
             )
@@ -45,7 +45,7 @@ def measure(kind: Kind, waiting: int) -> float:
     print(f"  a follower starts {median(gaps):.2f} s after its leader, and at most {max(gaps):.2f} s")
     usual, most, worst = (1000 * each for each in (median(late), quantiles(late, n=10)[-1], max(late)))
     print(f"  another job is {usual:.0f} ms late; nine in ten runs {most:.0f} ms; at most {worst:.0f} ms")
-    return median(late)
+    return float(median(late))
 
 
 def main() -> None:

@@ -150,7 +150,7 @@ groups:
             kind!~"hanging|subtasks hanging",
             kind!~"blocked|crashing",
             kind!~"not planned|not published|unconfirmed|not started|stranded|no host",
-            kind!~"missed|restored|late|replaced|never sent|expired|unclaimed|unrecorded"
+            kind!~"missed|restored|late|gave up|replaced|never sent|expired|unclaimed|unrecorded"
           })
           unless max without (instance, trouble) (
             jobguard_problems{kind="different schedules"}

@@ -39,8 +39,9 @@ def test_a_new_field_of_a_jobs_health_stays_internal() -> None:
 def test_a_field_of_a_concern_or_a_route_is_a_promise() -> None:
     """Commands and REST print these two whole. Keep what only a decision needs out of them."""
     assert " ".join(Concern.__struct_fields__) == (
-        "cause kind urgent subject state headline text since job jobs run_id lock_id error by_hosts "
-        "started_by route paused_by paused_why paused_until fix repeat_warning acknowledged is_routine"
+        "cause kind urgent subject state headline text since job jobs followers run_id lock_id error "
+        "by_hosts started_by route paused_by paused_why paused_until fix "
+        "repeat_warning acknowledged is_routine"
     )
     assert (
         " ".join(Route.__struct_fields__)

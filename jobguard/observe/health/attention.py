@@ -596,9 +596,10 @@ class _Steps:
         whom = "the waiting run" if self.alone else "each direct follower"
         proceed = f"start {whom} anyway:\n  jobguard runs proceed {own}"
         if obstacle.nominal_time and obstacle.may_be_repeated:
+            awaited = f"{leader} {stamp(obstacle.nominal_time)}"
             return (
-                f"repeat that run, and its followers continue:\n  jobguard runs again {leader} "
-                f"{stamp(obstacle.nominal_time)}\nif its work was done in another way, {proceed}"
+                f"repeat that run, and its followers continue:\n  jobguard runs again {awaited}\n"
+                f"if its work was done in another way, {proceed}"
             )
         return f"see the runs of that job:\n  jobguard jobs {leader}\nonce its work is done, {proceed}"
 

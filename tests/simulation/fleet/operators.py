@@ -235,7 +235,7 @@ def _broken_promises(world: World, act: Act, acts: list[Act]) -> Iterator[str]:
             each is act or each.ended < act.began for each in acts if each.kind == act.kind
         ):
             value = _value(world, config_key(KEYS, "colour")) or b""
-            if value.decode() != act.result.after:
+            if value.decode() != act.result.texts["colour"]:
                 yield f"the value is {value!r}"
         case "pause" | "remove":
             begin, end = act.ended + world.faults.clocks_ahead_s, _end_of_pause(act, acts)

@@ -22,7 +22,7 @@ from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done, Open, Verdict
 
-PATIENCE_S = 3600.0
+HELD_BACK_AFTER_S = 3600.0
 """How long a run may wait in vain before its job raises an alarm, unless `alert_if_waiting` says."""
 
 # This many verdicts of a leader are searched for a run that an operator has triggered.
@@ -119,7 +119,7 @@ def _problem(
     job: JobHealth, record: Open, obstacle: Obstacle, facts: _Facts, now: datetime
 ) -> JobHealth | None:
     since = (record.deadline or now) - WAIT_MAX
-    has_lasted = (now - since).total_seconds() > (job.about.alert_if_waiting or PATIENCE_S)
+    has_lasted = (now - since).total_seconds() > (job.about.alert_if_waiting or HELD_BACK_AFTER_S)
     run = Occurrence(obstacle.job, obstacle.nominal_time) if obstacle.nominal_time else None
     own = the_run(record.nominal, job.zone)
     waits = f"{own[0].upper()}{own[1:]} waits for {obstacle.job}"

@@ -8,6 +8,7 @@ decisions and its texts.
 Modelled: Celery, the broker, the workers' processes, and the trimming of old verdicts. A worker has room for
 all runs, unless its queue is filled. No message is lost. All subtasks of a run report at once. While the
 store restarts, everything waits. The loop of `jobguard hold` is modelled, too, and no hold is killed.
+A dead worker's successor runs on another host, so it cannot confirm the death.
 
 Two shortcuts make it fast:
 

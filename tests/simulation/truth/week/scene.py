@@ -15,6 +15,7 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Attempt, Done
 from tests.simulation.days.simulated import Stage
 from tests.simulation.fleet import broker, fleet, histories
+from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.records import records
 from tests.simulation.truth.week import project
 from tests.simulation.truth.week.ledger import Ledger
@@ -60,9 +61,8 @@ class _Fleet(Stage):
             time.sleep(at - project.now())
             match act:
                 case Act.START_WORKER:
-                    self._processes[of] = fleet.start_worker(
-                        self.system, self.host, of, partial(self._app, of)
-                    )
+                    host = Host(f"app-{at:g}")
+                    self._processes[of] = fleet.start_worker(self.system, host, of, partial(self._app, of))
                 case Act.START_BEAT:
                     self._processes[of] = fleet.start_beat(self.system, self.host, "beat", self._app)
                 case Act.STOP_BEAT | Act.KILL_WORKER:
