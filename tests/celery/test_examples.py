@@ -36,7 +36,7 @@ from tests.manual.ten_servers import PROGRAMS as TEN_SERVERS
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "store/README.md", *sorted((ROOT / "docs").glob("*.md"))]
 # These pages' programs need processes of their own, or other libraries.
 WHOLE_PROGRAMS = ("other-schedulers.md", "tutorial.md", "containers.md", "web-ui.md")
 

@@ -1,6 +1,6 @@
 """Users, roles, permissions and tokens: the same calls get the same answers as from real etcd.
 
-docs/etcd-api.md lists what may differ, and so is not drawn: where later releases are stricter than 3.5.1.
+store/README.md lists what may differ, and so is not drawn: where later releases are stricter than 3.5.1.
 """
 
 import json

@@ -183,7 +183,7 @@ def test_a_node_with_idle_clients_stops_at_once(tls: Tls, tmp_path: Path) -> Non
 
 @pytest.mark.release
 def test_a_running_cluster_goes_from_plain_peers_to_tls(tmp_path: Path) -> None:
-    """As docs/production.md has it, one node after the other; requests are served all the while."""
+    """As store/README.md has it, one node after the other; requests are served all the while."""
     tls = Tls.make(tmp_path / "certificates")
     own = ["--peer-cert-file", str(tls.node.cert), "--peer-key-file", str(tls.node.key)]
     asking = ["--peer-client-cert-auth", "--peer-trusted-ca-file", str(tls.authority.cacert)]
