@@ -5,10 +5,15 @@ import math
 import os
 import subprocess
 import sys
+from statistics import fmean
 
 import pytest
 
 from tests.harness.forked import ROOT
+
+# This is the mean of the same tries with 1.4.0. They differ by where the beat's tick falls.
+_RERUN_IN_1_4_S = 18.77
+_MESSAGES_S = 0.05
 
 
 def seconds_of(event: str) -> list[float]:
@@ -35,6 +40,8 @@ def test_a_task_that_wakes_without_the_store_ends_before_its_lease() -> None:
 
 
 @pytest.mark.slow
-def test_promises_delay_the_rerun_of_a_dead_worker_only_briefly() -> None:
-    """The last promise comes three seconds after the outage, and lasts fifteen."""
-    assert max(seconds_of("dies in an outage")) < 19
+def test_promises_do_not_delay_the_rerun_of_a_dead_worker() -> None:
+    """Its lease lasts for 15 s after the outage, and it must be silent for 3 s. The next tick reruns it."""
+    seconds = seconds_of("dies in an outage")
+    assert fmean(seconds) == pytest.approx(_RERUN_IN_1_4_S, abs=0.05)
+    assert max(seconds) < 15 + 3 + 1 + _MESSAGES_S

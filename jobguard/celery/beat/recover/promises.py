@@ -106,7 +106,7 @@ class Promises:
     def _is_ping_due(self, pinged_at: float) -> bool:
         """Ping at a steady pace, and last at a fixed time after the outage, since promises delay reruns."""
         pause_s = self._ttl / 5
-        last_at = self._unanswered_at + pause_s - _TOGETHER_S
+        last_at = self._unanswered_at + pause_s
         return pinged_at < last_at and time.monotonic() >= min(pinged_at + pause_s, last_at)
 
     def _promise(self, control: ControlLink, answers: dict[str, Any]) -> None:
