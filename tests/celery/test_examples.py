@@ -153,7 +153,7 @@ def test_what_the_pages_show_in_python_runs(
         "write_report": lambda tx: reports.append(tx),
         "import_next_batch": stop_with_ctrl_c,
         "users_after": lambda last: [SimpleNamespace(id=n) for n in (1, 2, 3) if n > (last or 0)],
-        "open_pool": lambda host, port: SimpleNamespace(close=lambda: None),
+        "open_pool": lambda address: SimpleNamespace(close=lambda: None),
         "send": lambda user, news_since: None,
     }
     written: list[int] = []
@@ -209,8 +209,8 @@ def test_the_commands_that_the_pages_show_are_understood(line: str, tmp_path: Pa
     """Each is parsed, option by option, and not carried out."""
     line = re.sub(r"\$\(date [^)]*\)", "today", line)  # one word, as in a shell
     words = shlex.split(re.split(r" \|| 2?>", line.removeprefix("$ "))[0], comments=True)
-    backups = ("/backups/", "/path/to/backup")
-    words = [__file__ if word.startswith(backups) else word for word in words]  # one that is there
+    files = ("/backups/", "/path/to/backup", "production.json")
+    words = [__file__ if word.startswith(files) else word for word in words]  # one that is there
     for file in ("store.toml", "settings.toml"):
         (tmp_path / file).touch()
     config_folder = re.compile(r"cluster/.*|/etc/jobguard/(app|node)|/root/admin")
@@ -223,4 +223,4 @@ def test_the_commands_that_the_pages_show_are_understood(line: str, tmp_path: Pa
         assert found is not None, words
         command, words = found, words[1:]
         context = click.Context(command, parent=context)
-    command.make_context(command.name, words, parent=context.parent)
+    command.make_context(command.name, words, parent=context.parent).close()
