@@ -2,7 +2,7 @@
 
 A failed digest may end as `Send.FIRST`, and in the next round as `Quiet.RAISED`. The values are sentences,
 which a job's page shows to say why no alarm has come. The reasons are in the order of the tables in `rules`,
-and "The rules" in docs/alarm-reference.md has the same words in the same order.
+and "The rules" in decision 140 has the same words in the same order.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

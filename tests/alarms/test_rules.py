@@ -214,7 +214,8 @@ def test_a_reminder_comes_a_day_after_the_alarm() -> None:
 
 
 def test_the_manual_has_each_reason_in_the_words_and_the_order_of_the_tables() -> None:
-    rules = (ROOT / "docs/alarm-reference.md").read_text().partition("## The rules")[2].replace("`", "")
+    page = ROOT / "docs/decisions/0140-trouble-is-an-episode.md"
+    rules = page.read_text().partition("## The rules")[2].replace("`", "")
     rows = [line.split("|")[1].strip() for line in rules.partition("\n## ")[0].splitlines() if "|" in line]
     reasons = [each.value.partition(" because ")[2].removesuffix(".") for each in Quiet]
     assert [each for each in rows if each in reasons] == reasons

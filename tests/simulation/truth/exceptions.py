@@ -1,6 +1,6 @@
 """The one list of cases in which jobguard does not report a problem as it is.
 
-Each is a row of the table "When the report differs from what happened" in docs/subtasks.md.
+Each is a row of the table "When the report differs from what happened" in decision 120.
 """
 
 from collections.abc import Callable

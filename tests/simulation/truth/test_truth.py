@@ -41,7 +41,7 @@ def test_each_exception_is_needed(played: dict[str, Any]) -> None:
 
 
 def test_the_exceptions_are_the_rows_of_the_manual() -> None:
-    manual = (ROOT / "docs" / "subtasks.md").read_text()
+    manual = (ROOT / "docs/decisions/0120-silence-is-never-a-success.md").read_text()
     section = manual.partition("# When the report differs from what happened")[2].partition("\n#")[0]
     cases = re.findall(r"^\| (.+?) \|", section, re.MULTILINE)[1:]
     assert len(cases) == len(EXCEPTIONS)
