@@ -396,6 +396,13 @@ class Watch:
             stream.connection.close()
 
 
+class HintWatch(Watch):
+    """A watch for changes that its owner would find anyway, only later. A silence costs it no request."""
+
+    def _after_silence(self, stream: _Stream) -> None:
+        self._last_message_at = time.monotonic()
+
+
 class PulsedWatch(Watch):
     """A watch that asks for a pulse. With a store that sends none, it is an ordinary watch."""
 

@@ -143,6 +143,14 @@ class Loop:
             return _AFTER_ERROR_S
         return pause
 
+    def wait(self, seconds: float) -> None:
+        """Sleep until the next tick, which a change in the store may bring forward for a leader."""
+        leads = self.status.role.action is BeatAction.LEAD
+        if leads and self.term is not None and self.term.begun:
+            self.term.wait(seconds)
+        else:
+            time.sleep(seconds)
+
     def _survive(self, error: Exception, began: datetime) -> None:
         if self.term is not None:
             self.term.start_over()

@@ -128,6 +128,7 @@ class MainThread:
 
     def _plan(self, planner: Scheduler) -> None:
         self.source.app.set_current()
+        planner.waits_in_tick = True
         while not self._closed:
             time.sleep(planner.tick())
             # A task's own `apply_async` may have opened a connection.

@@ -86,6 +86,22 @@ class OpenRuns:
     def _exclusive_count(self) -> Counter[str]:
         return Counter(run.job for run, opened in self.opened.items() if opened.record.overlap != "allow")
 
+    @cached_property
+    def in_line(self) -> Counter[str]:
+        """How many runs of each job wait for their turn, and have no message yet."""
+        unsent = (run for run, opened in self.opened.items() if not opened.record.published)
+        return Counter(
+            run.job for run in unsent if self.opened[run].record.takes_turns and not self.states[run].begun
+        )
+
+    def next_in_line(self, job: str) -> Occurrence | None:
+        """Return the job's earliest run, if that waits for its first message."""
+        run = self._earliest.get(job)
+        if run is None or self.states[run].begun:
+            return None
+        record = self.opened[run].record
+        return run if record.takes_turns and not record.published else None
+
     def is_in_the_way(self, record: Open) -> bool:
         """Return whether the job has another open run that may not start alongside this one."""
         return self._exclusive_count[record.job] > (record.overlap != "allow")
