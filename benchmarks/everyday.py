@@ -24,6 +24,8 @@ from celery import Celery
 
 from benchmarks import viewers
 from benchmarks.apps import counted
+from benchmarks.idle import SETTLED_S
+from benchmarks.network import delayed
 from benchmarks.other_builds import OtherBuild
 from benchmarks.report import table
 from benchmarks.session import PATIENCE_S, Session, new_session, output_of
@@ -70,13 +72,15 @@ def main() -> None:
         "history": history,
         "lists": lists,
         "plain-task": plain_task,
+        "idle": idle,
     }
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--only", action="append", choices=parts, help="may be repeated")
     parser.add_argument("--postgresql", action="store_true", help="use PostgreSQL as the store")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--jobs", type=int, default=20_000, help="for the lists")
-    parser.add_argument("--seconds", type=float, default=120, help="the longest time for a backfill")
+    parser.add_argument("--seconds", type=float, default=120, help="for the backfill, and for idling")
+    parser.add_argument("--path", action="append", help="measure only this page of the lists")
     options = parser.parse_args()
     # The release is installed with its bytecode.
     for package in ("jobguard", "webui"):
@@ -85,6 +89,8 @@ def main() -> None:
         for name in options.only or parts:
             with _deployed(session, options.postgresql) as both:
                 rows = list(parts[name](both, options))
+            if not rows:
+                continue
             heads = (f"{name}; load {os.getloadavg()[0]:.1f}", OURS, THEIRS, "ratio")
             print(table(heads, rows), end="\n\n", flush=True)
 
@@ -129,7 +135,9 @@ def history(both: Deployments, options: argparse.Namespace) -> Iterator[Row]:
 
 
 def lists(both: Deployments, options: argparse.Namespace) -> Iterator[Row]:
-    def page(tab: viewers.Tab) -> Sample:
+    def page(tab: viewers.Tab, is_open: bool) -> Sample:
+        if is_open:
+            tab.refresh()
         began = time.monotonic()
         tab.refresh()
         return {"ms": 1000 * (time.monotonic() - began)}
@@ -137,7 +145,8 @@ def lists(both: Deployments, options: argparse.Namespace) -> Iterator[Row]:
     store = both[OURS]
     viewers.fill(store.client, options.jobs, 2 * options.jobs)
     endpoints = list(store.scenario.store)
-    for arguments in (("jobs", viewers.name(0)), ("runs", "show", viewers.name(1))):
+    # The first job is healthy. For another, `jobs NAME` judges all jobs to say whether it raises an alarm.
+    for arguments in () if options.path else (("jobs", viewers.name(0)), ("runs", "show", viewers.name(1))):
         at_store = (*arguments, "--endpoints", ",".join(endpoints))
         turns = {name: partial(_command, system, at_store) for name, system in both.items()}
         yield _compared(f"`{' '.join(arguments[:-1])} NAME`", "ms", turns, options.rounds)
@@ -146,9 +155,30 @@ def lists(both: Deployments, options: argparse.Namespace) -> Iterator[Row]:
             name: stack.enter_context(viewers.served(endpoints, JOBGUARD_TIMEOUT="60", **_variables(system)))
             for name, system in both.items()
         }
-        for path in ("/runs/went-wrong", "/schedules/", "/api/v1/schedules"):
-            turns = {name: partial(page, viewers.Tab(url, path)) for name, url in urls.items()}
+        for path in options.path or ("/runs/went-wrong", "/schedules/", "/api/v1/schedules"):
+            # The page Jobs begins with the health of all jobs, which is read once for all open pages.
+            turns = {
+                name: partial(page, viewers.Tab(url, path), path == "/schedules/")
+                for name, url in urls.items()
+            }
             yield _compared(f"`{path}`", "ms", turns, options.rounds)
+
+
+def idle(both: Deployments, options: argparse.Namespace) -> Iterator[Row]:
+    if not options.postgresql:
+        return
+    networks = []
+    for system in both.values():
+        networks.append(network := system.stack.enter_context(delayed(system.database.url, 0.0)))
+        system.configure(store=[network.url])
+    _start_work(both)
+    time.sleep(SETTLED_S)
+    before = [network.round_trips for network in networks]
+    time.sleep(options.seconds)
+    ours, theirs = (
+        (now.round_trips - then) / options.seconds for now, then in zip(networks, before, strict=True)
+    )
+    yield "requests a second to an idle database", ours, theirs, f"{ours / theirs:.2f}"
 
 
 def plain_task(both: Deployments, options: argparse.Namespace) -> Iterator[Row]:
@@ -158,7 +188,7 @@ def plain_task(both: Deployments, options: argparse.Namespace) -> Iterator[Row]:
         system.wait(system.is_ready, "the worker")
         server = system.scenario.server
         with Celery(broker=f"{server}/0", backend=f"{server}/1", set_as_current=False) as app:
-            return median([app.send_task(counted.TASK).get(PATIENCE_S) for _ in range(50)])
+            return float(median(app.send_task(counted.TASK).get(PATIENCE_S) for _ in range(50)))
 
     with new_session() as session, ExitStack() as stack:
         plain = instructions(PlainCelery(System("plain Celery", PlainCelery), session, stack))

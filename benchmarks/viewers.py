@@ -157,6 +157,8 @@ class Tab:
         headers = {"Content-Type": "application/x-www-form-urlencoded", "Sec-Fetch-Site": "same-origin"}
         cookie = self._ask("POST", "/sign-in", form, headers)["Set-Cookie"]
         self._headers = {"Cookie": cookie.partition(";")[0], "Accept-Encoding": "gzip"}
+        if path.startswith("/api/"):
+            self._headers["Authorization"] = f"Bearer {TOKEN}"
 
     def refresh(self) -> None:
         headers = self._ask("GET", self._path, "", self._headers)

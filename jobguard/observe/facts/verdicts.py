@@ -10,7 +10,7 @@ Verdicts are stored under done/<job>/<planned time>, and there are two ways to p
 A filtered page reads a bounded number of verdicts. If it is not full by then, its cursor resumes there.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -21,8 +21,11 @@ from jobguard.observe.ids import opaque, transparent
 from jobguard.observe.paging import BadCursor
 from jobguard.observe.reader import KeyValues, Reader, last_keys, last_written
 from jobguard.runs.keys import moment, stamp
+from jobguard.runs.periods import is_undone
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done
+from jobguard.runs.summary.job_summary import ended_after
+from jobguard.runs.summary.setbacks import KEPT
 
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)
@@ -33,6 +36,9 @@ _PARTS = 4
 READ_MAX = 20_000
 # etcd allows this many ranges in one transaction.
 _TOGETHER = 128
+# Setbacks age from a run's end, and an operator may end a run before it is due.
+_SPOTLESS_FOR = KEPT - timedelta(hours=12)
+_LATER_MAX = 3000
 _SECOND = timedelta(seconds=1)
 _INSTANT = timedelta(microseconds=1)
 
@@ -197,6 +203,24 @@ class ByPlannedTime:
     def _is_within(self, done: Done) -> bool:
         """A record of many missed runs also counts if only its first ones were due before the window."""
         return done.nominal < self.until and self.since <= (done.until or done.nominal)
+
+
+@dataclass(frozen=True, slots=True)
+class Spotless:
+    """The `jobs` that had no recent undone run at this `revision`. A search for such runs may skip them."""
+
+    jobs: Set[str]
+    revision: int
+
+    def since(self, reader: Reader, start: datetime) -> Set[str]:
+        """Return the jobs that surely have no undone run that was due from `start` on."""
+        if start < datetime.now(UTC) - _SPOTLESS_FOR:
+            return set()
+        later = reader.read(ended_after(reader.keys, self.revision, limit=_LATER_MAX, newest=True))
+        (kvs,) = later.ranges
+        if len(kvs) == _LATER_MAX or later.revision < self.revision:
+            return set()
+        return self.jobs - {done.job for done in readable(kvs, Done) if is_undone(done)}
 
 
 def _key_end(time: datetime) -> bytes:

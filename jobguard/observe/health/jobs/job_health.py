@@ -159,6 +159,8 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     about: About = NOTHING
     episode: Episode | None = None
     setbacks: list[Setback] = []
+    # No run that has ended within `setbacks.KEPT` has left work undone.
+    is_spotless: bool = False
     must_alarm: bool = False
     # These are the planned times of the open runs that an operator has started, such as repeats.
     started_by_hand: list[datetime] = []

@@ -138,6 +138,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         # Celery's clean-up job shows no setbacks, for the reason that `_idle_clean_up` gives.
         setbacks=[] if facts.job == CLEAN_UP else _setbacks(facts),
         started_by_hand=_started_by_hand(facts),
+        is_spotless=_is_spotless(facts),
     )
     if summary.last:
         job = _with_last_run(job, summary.last)
@@ -217,6 +218,14 @@ def _episode(facts: JobFacts, now: datetime) -> Episode | None:
 
 def _episode_of_subtasks(facts: JobFacts, now: datetime) -> Episode | None:
     return episode_of(facts.of_subtasks, facts.due_next, now, of_subtasks=True)
+
+
+def _is_spotless(facts: JobFacts) -> bool:
+    summary = facts.summary
+    # Hosts sum up only now and then, an old summary has no setbacks, and an unrecorded run leaves none.
+    if facts.by_hosts or summary.hours is None or Verdict.UNRECORDED in summary.ended:
+        return False
+    return not (summary.recent or facts.of_subtasks or facts.accounts or facts.failing or facts.unreported)
 
 
 def _setbacks(facts: JobFacts) -> list[Setback]:
