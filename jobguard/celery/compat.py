@@ -61,6 +61,7 @@ class Request(Protocol):
     task: Task
     request_dict: dict[str, Any]
     message: Any
+    content_type: str
     worker_pid: int | None
     time_start: float | None
     acknowledged: bool

@@ -661,6 +661,12 @@ class Kind(StrEnum):
         fix=_ADD_HOLIDAYS,
         check="entries",
     )
+    SKIPPED_CALLS = KindRow(
+        "skipped calls", WORKERS, ADVICE, "{task} has skipped {calls} after a store outage",
+        text="Within the last day, {calls} of {task} waited for the store, and then found the key taken.",
+        fix='if each call must run, send them again, and give the task a "lock" with a long "wait"',
+        check="turns",
+    )
     LONG_NAMES = KindRow(
         "long names", SCHEDULE, ADVICE, "Some names are too long",
         text="The name of {names}, or of its task, has more than {most:,} bytes. Pages or runs may fail.",

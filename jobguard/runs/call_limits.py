@@ -79,15 +79,18 @@ class DroppedCalls(Record, frozen=True, kw_only=True):
     """Calls that their `limit` has dropped in one hour, stored under dropped-calls/<task>/<hour> on a lease.
 
     The key's version counts them. So any number of workers can add a call without reading the key.
+    Calls that have `piled_up` were skipped by a `lock` or `once`, after they had waited for the store.
     """
 
     task: str
     hour: datetime
+    piled_up: bool = False
 
 
-def count_drop(keys: Keys, task: str, now: datetime, lease: int) -> RequestOp:
+def count_drop(keys: Keys, task: str, now: datetime, lease: int, *, piled_up: bool = False) -> RequestOp:
     hour = now.replace(minute=0, second=0, microsecond=0)
-    return put_op(keys.dropped_calls(task, hour), encode(DroppedCalls(task=task, hour=hour)), lease)
+    record = DroppedCalls(task=task, hour=hour, piled_up=piled_up)
+    return put_op(keys.dropped_calls(task, hour), encode(record), lease)
 
 
 class Completed(Record, frozen=True, kw_only=True):

@@ -244,6 +244,9 @@ CASES = {
     Kind.DROPPED_CALLS: advice(
         lambda s: s.client.txn(success=(count_drop(s.keys, "fetch", datetime.now(UTC), 0),))
     ),
+    Kind.SKIPPED_CALLS: advice(
+        lambda s: s.client.txn(success=(count_drop(s.keys, "sync", datetime.now(UTC), 0, piled_up=True),))
+    ),
     Kind.DISPUTED_JOBS: advice(
         lambda s: s.put(
             s.keys.key("own-entries", "b"), OwnEntries(beat="b", jobs=[], disputed={"digest": ["times"]})

@@ -18,6 +18,7 @@ from celery import signals
 from celery.exceptions import Reject, Retry, TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.log import get_logger
 from celery.worker.state import revoked, task_ready
+from kombu.serialization import registry
 
 from jobguard.celery import send_locks
 from jobguard.celery.compat import (
@@ -31,7 +32,7 @@ from jobguard.celery.compat import (
 )
 from jobguard.celery.message_header import clear_if_inherited
 from jobguard.celery.task.messages import resend
-from jobguard.celery.task.messages.delivery import CannotClaim, Delivery, Dropped, Revoked
+from jobguard.celery.task.messages.delivery import SERIALIZER, CannotClaim, Delivery, Dropped, Revoked
 from jobguard.celery.task.messages.message_fate import Callers, Death, Fate, MessageAction
 from jobguard.celery.task.messages.saved_results import is_settled
 from jobguard.celery.task.options.call_limit_option import OPTION
@@ -88,6 +89,8 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         remote_control.count_message(self)
+        if HEADER in self.request_dict or getattr(self.task, OPTION, None) is not None:
+            self.request_dict[SERIALIZER] = registry.type_to_name.get(self.content_type)
         if SUBTASK in self.request_dict:
             self.note_receipt()
         if HEADER in self.request_dict:

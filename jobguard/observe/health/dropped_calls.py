@@ -1,4 +1,4 @@
-"""Say how many calls the option `limit` has dropped within the last day."""
+"""Say how many calls a `limit` has dropped, or an outage has made skip each other, within the last day."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -13,11 +13,12 @@ from jobguard.runs.records.encoding import readable
 
 def dropped_calls(kvs: Iterable[KeyValue], now: datetime) -> Iterator[Concern]:
     """Yield one concern for each task."""
-    by_task = Counter[str]()
+    by_task = Counter[tuple[str, bool]]()
     for kv in kvs:
         for record in readable([kv], DroppedCalls):
             if now - record.hour < DROPS_KEPT:
-                by_task[record.task] += int(kv.version)
-    for task, count in sorted(by_task.items()):
+                by_task[record.task, record.piled_up] += int(kv.version)
+    for (task, piled_up), count in sorted(by_task.items()):
         calls = "1 call" if count == 1 else f"{count:,} calls"
-        yield system_concern(Kind.DROPPED_CALLS, task, task=task, calls=calls)
+        kind = Kind.SKIPPED_CALLS if piled_up else Kind.DROPPED_CALLS
+        yield system_concern(kind, task, task=task, calls=calls)

@@ -231,6 +231,10 @@ NAME = "_jobguard_notes"
 # When Celery copies a request, it takes each attribute that the class lacks for a header of the next retry.
 setattr(CeleryContext, NAME, None)
 
+SERIALIZER = "_jobguard_serializer"
+"""The main process notes the message's serializer on the request, because only it sees the message."""
+setattr(CeleryContext, SERIALIZER, None)
+
 
 def noted(request: object) -> Notes | None:
     """Return a request's notes, or None if jobguard has had nothing to do with it."""

@@ -17,9 +17,9 @@ from celery.utils.time import maybe_iso8601
 
 from jobguard.celery import send_locks
 from jobguard.celery.broker_link import BrokerLink
-from jobguard.celery.compat import confirm_option
+from jobguard.celery.compat import Context, Task, confirm_option
 from jobguard.celery.message_header import header_kept, set_header
-from jobguard.celery.task.messages.delivery import Delivery, Dropped, Revoked
+from jobguard.celery.task.messages.delivery import SERIALIZER, Delivery, Dropped, Revoked
 from jobguard.celery.task.messages.message_fate import Callers, Fate, MessageAction
 from jobguard.celery.task.messages.saved_results import store_revoked
 from jobguard.celery.task.stopping import without_soft_limit
@@ -89,9 +89,16 @@ def drop(
     raise Revoked(why) if fate.callers is Callers.REVOKE else error or Dropped(why)
 
 
+def copy_of(task: Task, request: Context) -> Signature:
+    """Return a call as it was sent. Celery's own copy changes the serializer, and shows hidden arguments."""
+    names = {"serializer": SERIALIZER, "argsrepr": "argsrepr", "kwargsrepr": "kwargsrepr"}
+    sent = {option: value for option, name in names.items() if (value := getattr(request, name, None))}
+    return task.signature_from_request(request).set(**sent)
+
+
 def send(delivery: Delivery, header: Header, after_s: float = 0.0, wait_s: float = 0.0) -> bool:
     """Publish a run's message again, with a new jobguard header. Returns whether that succeeded."""
-    again = delivery.task.signature_from_request(delivery.request)
+    again = copy_of(delivery.task, delivery.request)
     set_header(again, msgspec.to_builtins(header))
     with header_kept(delivery.request.id, lambda: again.options["headers"][HEADER]):
         is_sent = publish(again, after_s, delivery, wait_s)

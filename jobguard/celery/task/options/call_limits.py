@@ -15,8 +15,7 @@ If a call cannot have the key, one of these follows:
     another call has the key, or completed in the `once` window    skip this call
 
 A skipped call returns None, because `Ignore` would leave chords and callers waiting. If the store does not
-answer, a call fails. But a scheduled run, a call with the window "run", and one whose `limit` postpones, is
-given back, and starts later.
+answer, a call is sent again, and starts later.
 
 Invariant: a body that lost its key never counts as completed, except as `_counts_late` says.
 """
@@ -34,14 +33,14 @@ from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
 
 from jobguard.body import current
-from jobguard.celery.ask_broker import redelivery_s
 from jobguard.celery.compat import Context, Task
 from jobguard.celery.task import body_end, subtasks
 from jobguard.celery.task.body_end import BodyEnd, ClaimStep, How, ending
-from jobguard.celery.task.messages import resend, saved_results
+from jobguard.celery.task.messages import saved_results
 from jobguard.celery.task.messages.delivery import Dropped, notes_of
 from jobguard.celery.task.messages.message_fate import LATER_S
 from jobguard.celery.task.options.call_limit_option import CallLimitOption
+from jobguard.celery.task.options.postponing import POSTPONED, has_met_outage, postpone
 from jobguard.celery.task.pool.pool_process import HOST, PoolProcess
 from jobguard.celery.task.pool.shared_files import NOT_SPARED, Activity, Rival, Sparing, WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
@@ -68,19 +67,11 @@ from jobguard.watch import Watch
 
 logger = get_logger(__name__)
 
-POSTPONED = "jobguard_postponed"
-"""The header of a call that a worker has sent again, because it could not have its key yet."""
-
 _PAUSE_FIRST_S = 0.005
 _PAUSE_MAX_S = 0.25
 _LOOK_S = 1.0
 _LEAVE_S = 1.0
 _FOREVER = datetime.max.replace(tzinfo=UTC)
-# Postponed calls are due at least, and at most, this far apart.
-_APART_MIN_S = 0.04
-_APART_MAX_S = 1.0
-# By default, this is well below the time after which brokers take an unacknowledged message back.
-_POSTPONED_MAX_S = 900.0
 # The store counts as unreachable if the worker has waited this long for a lease or its renewal.
 _OVERDUE_S = 2.0
 _AFTER_OTHER_WORK_S = 5.0
@@ -432,7 +423,7 @@ class LimitedCall:
         if not self.unscheduled:
             notes_of(self.request).body.found_no_room = why
             raise Reject(why, requeue=True)
-        if _postpone(self, _AFTER_FULL_S):
+        if postpone(self.process, self.task, self.request, _AFTER_FULL_S, key=self.name):
             logger.debug("%s is sent again, to run later: %s", self, why)
             raise Dropped(f"sent again, to run later: {why}")
 
@@ -444,7 +435,8 @@ class LimitedCall:
         is_owed = ours and theirs and all(planned and is_other_work(ours, planned) for planned in theirs)
         # A call with a `wait` is not postponed, because it would block a pool process at each return.
         may_come_back = self.unscheduled and self.option.kind == "lock" and not self.option.wait
-        if is_owed and may_come_back and _postpone(self, _AFTER_OTHER_WORK_S):
+        send_again = partial(postpone, self.process, self.task, self.request, key=self.name)
+        if is_owed and may_come_back and send_again(_AFTER_OTHER_WORK_S):
             logger.info("%s is sent again, to run later: %s", self, why)
             return Dropped(f"sent again, to run later: {why}")
         return Skipped(why)
@@ -527,10 +519,9 @@ def _sending_run(process: PoolProcess, request: Context) -> Occurrence | None:
 
 def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
     outage_s = boottime() - call.process.lease().answer_due_at
-    may_postpone = call.unscheduled and (call.option.per_run or call.option.postpones)
     try:
         # Waiting for the store would hold up all tasks behind this one.
-        if may_postpone and outage_s > _OVERDUE_S:
+        if call.unscheduled and outage_s > _OVERDUE_S:
             raise Unavailable(f"the worker has not reached the store for {outage_s:.0f} s")
         held = call.take()
     except Skipped as skipped:
@@ -538,13 +529,15 @@ def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -
         notes_of(call.request).body.skipped = str(skipped)
         if hasattr(call.request, SUBTASK):
             subtasks.watch_for_return()
-        if call.option.kind == "limit":
+        # Calls that an outage has piled up may skip each other, although they were sent far apart.
+        if call.option.kind == "limit" or (has_met_outage(call.request) and not call.within):
             _count_drop(call)
         if call.option.raises:
             raise
         return None
     except (Unavailable, OutcomeUnknown) as error:
-        if may_postpone and _postpone(call, min(max(outage_s, _OVERDUE_S), LATER_S)):
+        after_s = min(max(outage_s, _OVERDUE_S), LATER_S)
+        if call.unscheduled and postpone(call.process, call.task, call.request, after_s, key=None):
             logger.info("%s is sent again, to run later: %s", call, error)
             raise Dropped(f"sent again, to run later: {error}") from None
         if call.unscheduled:
@@ -557,36 +550,19 @@ def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -
 
 
 def _count_drop(call: LimitedCall) -> None:
-    """Let `status` count a call that its `limit` has dropped. The call ends in the same way if this fails."""
+    """Let `status` count a call that did not run. The call ends in the same way if this fails."""
     process = call.process
     kept_s = call_limits.DROPS_KEPT.total_seconds()
     try:
         # Without a lease, the count would stay forever.
         if lease := process.completion_leases.lease(kept_s):
             now = process.client.store_time()
-            step = call_limits.count_drop(process.keys, call.task.name, now, lease)
+            piled_up = call.option.kind != "limit"
+            step = call_limits.count_drop(process.keys, call.task.name, now, lease, piled_up=piled_up)
             process.client.txn(success=(step,), timeout=_LEAVE_S)
     except JobguardError as error:
         process.completion_leases.forget(kept_s)
         logger.warning("%s: status will not count this dropped call: %s", call, error)
-
-
-def _postpone(call: LimitedCall, after_s: float) -> bool:
-    """Publish the call again. Unlike a retry, this does not count against the task's `max_retries`."""
-    again = call.task.signature_from_request(call.request)
-    again.set(headers={**(again.options.get("headers") or {}), POSTPONED: True})
-    files = call.process.directory.files
-    now = boottime()
-    due = max(now + after_s, float(files.read("postponed") or 0))
-    is_sent = resend.publish(again, round(due - now, 3), call)
-    # Postponed calls are spaced out, because thousands that came due together would keep the pool busy.
-    apart_s = min(max(4 * (boottime() - now), _APART_MIN_S), _APART_MAX_S)
-    # The broker would deliver a copy twice if a worker held it for longer than the visibility timeout.
-    longest_s = min(_POSTPONED_MAX_S, (redelivery_s(call.task.app) or math.inf) / 2)
-    with files.locked("postponed"):
-        following = max(due, float(files.read("postponed") or 0)) + apart_s
-        files.write("postponed", b"%f" % (following if following < now + longest_s else 0))
-    return is_sent
 
 
 @dataclass(frozen=True, slots=True)

@@ -347,6 +347,7 @@ def test_a_prefetched_message_is_lost_when_redis_restarts_empty(bench: Bench, ap
 
 def prefetched_delivery() -> Any:
     class Prefetched:
+        content_type = "application/json"
         id, acknowledged, request_dict, time_start = "1", False, {HEADER: {}}, None
 
     request = guarded_request(Prefetched, Any)()
@@ -396,6 +397,7 @@ def test_a_worker_does_not_have_a_message_whose_process_hangs(
     runs = SimpleNamespace(is_guarded=lambda _, task: task in guarded)
 
     class Taken:
+        content_type = "application/json"
         id, acknowledged, request_dict, worker_pid = "1", False, {HEADER: {}}, 7
         task = SimpleNamespace(name=WORK)
         time_start = time.time() - 30

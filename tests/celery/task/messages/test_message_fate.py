@@ -292,6 +292,7 @@ class Worker:
         class Request:
             _already_cancelled = _already_revoked = acknowledged = False
             id, worker_pid, task = "1", 1, delivery.task
+            content_type = "application/json"
             request_dict, _context = vars(delivery.request), delivery.request
 
             def on_failure(self, *_: object) -> None:

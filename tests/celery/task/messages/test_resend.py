@@ -555,6 +555,7 @@ class Request:
     worker_pid = 1
 
     def __init__(self, task: Any, ours: dict[str, Any]) -> None:
+        self.content_type = "application/json"
         self.id, self.task, self.request_dict, self._context = "1", task, {HEADER: ours}, delivered(ours)
 
     def on_failure(self, *_: object) -> None: ...

@@ -15,10 +15,12 @@ from celery import Celery
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject
 
+from jobguard import observe
 from jobguard.body import current
 from jobguard.celery.task.messages import resend
-from jobguard.celery.task.messages.delivery import Dropped
+from jobguard.celery.task.messages.delivery import SERIALIZER, Dropped
 from jobguard.celery.task.options import call_limits as in_worker
+from jobguard.celery.task.options import postponing
 from jobguard.celery.task.options.call_limit_option import read_option
 from jobguard.celery.task.options.call_limits import HeldKey, LimitedCall
 from jobguard.celery.task.pool.pool_process import PoolProcess
@@ -354,7 +356,7 @@ def test_a_subtask_goes_back_to_the_broker_at_once_if_the_worker_knows_of_an_out
         send_mail(process, "first", pytest.fail)
     ((again, after_s),) = sent
     assert (again.options["task_id"], again.options["retries"], after_s) == ("first", 0, 30)
-    assert again.options["headers"][in_worker.POSTPONED]
+    assert again.options["headers"][postponing.POSTPONED]
 
     monkeypatch.setattr(resend, "publish", lambda *_: False)
     with pytest.raises(Unavailable):  # so that its run counts it as failed
@@ -376,7 +378,8 @@ def test_thousands_of_postponed_subtasks_come_due_one_by_one(
 
     monkeypatch.setattr(resend, "publish", publish)
     monkeypatch.setattr(in_worker, "boottime", lambda: clock[0])
-    monkeypatch.setattr(in_worker, "_POSTPONED_MAX_S", 30 + 9.5 * apart_s)
+    monkeypatch.setattr(postponing, "boottime", lambda: clock[0])
+    monkeypatch.setattr(postponing, "_POSTPONED_MAX_S", 30 + 9.5 * apart_s)
     process._lease_file.write(WorkerLease(answer_due_at=1000.0))
     for number in range(20):
         clock[0] = 5000.0
@@ -385,17 +388,67 @@ def test_thousands_of_postponed_subtasks_come_due_one_by_one(
     assert pauses == pytest.approx(2 * [30 + number * apart_s for number in range(10)])
 
 
+@pytest.fixture
+def copies(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, float]]:
+    """The copies that are published, each with its countdown."""
+    sent: list[tuple[Any, float]] = []
+    monkeypatch.setattr(resend, "publish", lambda again, after_s, *_: sent.append((again, after_s)) or True)
+    monkeypatch.setattr(postponing, "boottime", lambda: 5000.0)
+    return sent
+
+
+@pytest.mark.parametrize(
+    ("broker", "options", "longest_s"),
+    [("redis://", {"visibility_timeout": 8}, 4), ("sqs://", {"predefined_queues": {"celery": {}}}, 15)],
+)
 def test_no_call_is_postponed_beyond_the_brokers_visibility_timeout(
-    process: PoolProcess, monkeypatch: pytest.MonkeyPatch
+    process: PoolProcess, copies: list[tuple[Any, float]], broker: str, options: object, longest_s: float
 ) -> None:
-    pauses: list[float] = []
-    monkeypatch.setattr(resend, "publish", lambda _, after_s, *__: pauses.append(after_s) or True)
-    monkeypatch.setattr(in_worker, "boottime", lambda: 5000.0)
     ours = call(process, {"limit": [], "at_most": 1})
-    ours.task.app.conf.update(broker_url="redis://", broker_transport_options={"visibility_timeout": 8})
-    for _ in range(300):
-        in_worker._postpone(ours, 1.0)
-    assert 3.9 < max(pauses) <= 4
+    ours.task.app.conf.update(broker_url=broker, broker_transport_options=options)
+    for after_s in (30.0, *[1.0] * 100):
+        postponing.postpone(process, ours.task, ours.request, after_s, key=NAME, apart_s=0.5)
+    assert max(after_s for _, after_s in copies) == longest_s
+
+
+def test_a_backlog_does_not_postpone_the_calls_of_another_key(
+    process: PoolProcess, copies: list[tuple[Any, float]]
+) -> None:
+    ours = call(process, {"limit": ["customer"], "at_most": 1})
+    for key in (*[NAME] * 51, "work(customer=8)"):
+        postponing.postpone(process, ours.task, ours.request, 1.0, key=key)
+    assert [after_s for _, after_s in copies[-2:]] == pytest.approx([3, 1])
+
+
+def test_a_copy_keeps_its_serializer_and_hides_what_the_call_hid(
+    process: PoolProcess, copies: list[tuple[Any, float]]
+) -> None:
+    ours = call(process, {"limit": [], "at_most": 1})
+    request = Context({"id": "ours", "argsrepr": "(card)", "kwargsrepr": "{…}", SERIALIZER: "pickle"})
+    postponing.postpone(process, ours.task, request, 1.0, key=NAME)
+    options = copies[0][0].options
+    assert (options["serializer"], options["argsrepr"], options["kwargsrepr"]) == ("pickle", "(card)", "{…}")
+    assert SERIALIZER not in options["headers"]
+
+
+@pytest.mark.parametrize("option", [{"lock": ["customer"]}, {"once": ["customer"], "window": 60}])
+def test_a_call_outlasts_an_outage_and_is_counted_if_it_is_then_skipped(
+    stage: Stage, process: PoolProcess, copies: list[tuple[Any, float]], option: dict[str, Any]
+) -> None:
+    ours, lease = call(process, option), process.lease()
+
+    def deliver(**headers: Any) -> list[str]:
+        request = Context({"id": "ours", "retries": 0, **headers})
+        assert in_worker.run(process, ours.option, ours.task, request, NAME, pytest.fail) is None
+        return [it.kind for it in observe.status(process.client).attention if it.kind == "skipped calls"]
+
+    process._lease_file.write(WorkerLease(answer_due_at=boottime() - 3600))
+    with pytest.raises(Dropped, match="sent again"):
+        deliver()
+    process._lease_file.write(lease)
+    stands(stage, "other", ttl=600)
+    assert deliver() == []
+    assert deliver(**copies[0][0].options["headers"]) == ["skipped calls"]
 
 
 def test_a_call_that_cannot_be_sent_again_keeps_waiting_for_its_limit(
@@ -420,7 +473,7 @@ def test_a_postponed_subtask_waits_for_the_entry_that_it_has_left_behind(
     monkeypatch.setattr(LimitedCall, "_is_renewed", lambda *_: True)
     monkeypatch.setattr(LimitedCall, "_wait_for_change", lambda *_: stage.client.delete(left.key) or True)
     again = call(process, {"once": ["customer"], "window": "run"})
-    setattr(again.request, in_worker.POSTPONED, True)
+    setattr(again.request, postponing.POSTPONED, True)
     assert isinstance(again.take(), HeldKey)
 
 

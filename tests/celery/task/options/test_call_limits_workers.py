@@ -388,16 +388,16 @@ def test_when_the_lease_ends_the_body_is_stopped_and_those_in_line_go_on(fleet: 
 
 @pytest.mark.covers("O6")
 @in_one_prefork
-def test_without_the_store_a_call_fails_and_does_not_run(fleet: Fleet, customer: int) -> None:
+def test_without_the_store_a_call_runs_later(fleet: Fleet, customer: int) -> None:
     store = fleet.bench.store
     store.pause()
     try:
-        with pytest.raises((jobguard.Unavailable, jobguard.OutcomeUnknown)):
-            fleet.send("alone", customer).get(PATIENCE_S)
+        call = fleet.send("alone", customer)
+        fleet.said(f"alone[{call.id}] is sent again, to run later")
+        assert fleet.lines("alone", customer) == []
     finally:
         store.resume()
         store.wait_until_ready()
-    assert fleet.lines("alone", customer) == []
-    # The store may now do what it had received before it was suspended. Then the main process removes that.
-    until(lambda: fleet.send("alone", customer).get(PATIENCE_S) == "result", "nothing stays in the way")
+    assert call.get(PATIENCE_S) == "result"
+    assert len(fleet.lines("alone", customer)) == 1
     fleet.free("alone", customer)

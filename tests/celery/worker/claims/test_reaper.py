@@ -73,6 +73,7 @@ def test_the_key_of_a_killed_process_is_free_before_its_message_goes_back(
     bench.client.put(key, b"{}", lease)
 
     class Request:
+        content_type = "application/json"
         task, request_dict, worker_pid, _context = SimpleNamespace(jobguard={"lock": []}), {}, pid, Context()
 
         def on_failure(self, *_: Any) -> None:
