@@ -28,6 +28,7 @@ MODULES = {
     "backup": "backup",
     "config-reads": "config_reads",
     "config-wait": "config_wait",
+    "task-limits": "task_limits",
     "database": "database",
     "everyday": "everyday",
     "failover": "failover",

@@ -287,7 +287,7 @@ REPLACED = {
     "celery.beat": ("Service",),
     "celery.beat:Scheduler": ("apply_async", "close", "populate_heap", "tick"),
     "celery.utils.dispatch:Signal": ("_clear_dead_receivers",),
-    "celery.worker.consumer:Consumer": ("update_strategies",),
+    "celery.worker.consumer:Consumer": ("on_close", "update_strategies"),
     "celery.worker.request:Request": ("execute_using_pool", "on_success"),
     "kombu.asynchronous:Hub": ("reset",),
     "kombu.connection:Connection": ("cycle", "ensure"),
@@ -304,7 +304,14 @@ _READ = {
     "celery.app.task:Task": ("_default_request",),
     "celery.beat:Scheduler": ("_ensure_connected",),
     "celery.worker.request:Request": ("_context", "_already_revoked", "_already_cancelled", "_apply_result"),
-    "celery.worker.state": ("active_requests", "requests", "reserved_requests", "revoked", "task_ready"),
+    "celery.worker.state": (
+        "active_requests",
+        "requests",
+        "reserved_requests",
+        "revoked",
+        "task_ready",
+        "task_reserved",
+    ),
 }
 
 

@@ -32,10 +32,20 @@ def locks() -> None:
 def list_locks(call: Invocation, name: str | None, limit: int, cursor: str | None) -> None:
     """List held locks and running jobs.
 
-    Each has its holder, fencing token, lease and waiters.
+    Each has its holder, fencing token, lease and waiters. Calls that wait for a limit follow.
     """
     page = observe.locks(call.client, name=name, limit=limit, cursor=cursor, stale=call.stale)
-    call.answer(page, lambda: _print_locks(page))
+    backlogs = observe.waiting_calls(call.client, containing=name, stale=call.stale)
+    backlogs = [backlog for backlog in backlogs if name in (None, backlog.name) and not cursor]
+
+    def print_both() -> None:
+        _print_locks(page)
+        if backlogs:
+            rows = [(backlog.name, backlog.calls, utc(backlog.since)) for backlog in backlogs]
+            click.echo()
+            print_table(("LIMIT", "WAITING CALLS", "SINCE"), rows, "")
+
+    call.answer(page, print_both)
 
 
 def _print_locks(page: observe.Page[observe.Lock]) -> None:

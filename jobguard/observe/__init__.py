@@ -48,6 +48,7 @@ from jobguard.observe.facts.schedules import (
     upcoming_fires,
 )
 from jobguard.observe.facts.verdicts import job_names
+from jobguard.observe.facts.waiting_calls import waiting_calls
 from jobguard.observe.facts.workers import WorkerAtWork, workers
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.jobs.check import health_of
@@ -130,5 +131,6 @@ __all__ = [
     "status_of",
     "to_json",
     "upcoming_fires",
+    "waiting_calls",
     "workers",
 ]

@@ -191,6 +191,21 @@ def look(keys: Keys, name: str, place: bytes, within: Occurrence | None = None) 
     return Transaction(compare=(), success=reads, failure=(), read=lambda answer: _read_queue(answer, place))
 
 
+def take_over(keys: Keys, turn: QueuedCall, place: bytes, lease: int) -> Transaction[TurnQueue]:
+    """Make the ticket `place` this call's entry. If the ticket is gone, the call enters last."""
+    ops = (
+        put_op(place, encode(turn), lease),
+        get_prefix_op(keys.turns(turn.name)),
+        get_op(keys.completed(turn.name)),
+    )
+    return Transaction(compare=(), success=ops, failure=(), read=lambda answer: _read_queue(answer, place))
+
+
+def still_holds(place: bytes, token: int) -> Transaction[bool]:
+    """Ask whether the entry `place`, with this fencing token, is still in the queue."""
+    return only_if((compare_created(place, token),), get_op(place))
+
+
 def begin(place: bytes, token: int, turn: QueuedCall, *, lease: int) -> Transaction[bool]:
     """Record since when a call may run. `place` is the key of its entry, and `token` its fencing token."""
     return only_if((compare_created(place, token),), put_op(place, encode(turn), lease))

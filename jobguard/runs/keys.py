@@ -282,6 +282,12 @@ class Keys:
     def turn(self, name: str, lease: int, nonce: str) -> bytes:
         return self.key("locks", name, f"{lease:x}", nonce)
 
+    def start_count(self, name: str, until_ms: int) -> bytes:
+        return self.key("starts", name, f"{until_ms:015}")
+
+    def waiting_calls(self, lease: int) -> bytes:
+        return self.key("waiting-calls", f"{lease:x}")
+
     def dropped_calls(self, task: str, hour: datetime) -> bytes:
         return self.key("dropped-calls", task, stamp(hour))
 

@@ -6,6 +6,7 @@ Run as `celery -A tests.celery.call_limits_app worker`.
 import ctypes
 import json
 import os
+import time
 from typing import Any
 
 from celery import Task, shared_task
@@ -17,6 +18,10 @@ from tests.celery.worker_app import JOURNAL, app, plain, wait_for
 __all__ = ["app", "plain"]
 
 LOCK = {"lock": ["customer"]}
+RATE = {"limit": [], "at_most": 4, "per": 1.5, "name": "api"}
+
+if seconds := os.environ.get("TEST_VISIBILITY"):
+    app.conf.broker_transport_options = {"visibility_timeout": int(seconds)}
 
 ENDS = {each.__name__: each for each in (SystemExit, TimeLimitExceeded, WorkerLostError)}
 
@@ -195,3 +200,31 @@ def ending(customer: Any, how: str) -> None:
 def heard(how: str) -> None:
     jobguard.current().check()
     raise ENDS[how]("as it must")
+
+
+def numbered(number: int, gate: str | None) -> int:
+    def write(event: str) -> None:
+        line = {"event": event, "number": number, "pid": os.getpid(), "at": time.time()}
+        with JOURNAL.open("a") as journal:
+            journal.write(json.dumps(line) + "\n")
+
+    write("started")
+    if gate is not None:
+        wait_for(gate)
+    write("finished")
+    return number
+
+
+@app.task(name="in_line", jobguard={"limit": [], "at_most": 1})
+def in_line(number: int, gate: str | None = None) -> int:
+    return numbered(number, gate)
+
+
+@app.task(name="rated", jobguard=RATE)
+def rated(number: int, gate: str | None = None) -> int:
+    return numbered(number, gate)
+
+
+@app.task(name="rated_too", acks_late=True, jobguard=RATE)
+def rated_too(number: int, gate: str | None = None) -> int:
+    return numbered(number, gate)

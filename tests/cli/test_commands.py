@@ -19,8 +19,9 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.waiting_calls import Backlog, WaitingCalls
 from jobguard_webui import create_app
-from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, queue, rejected, run_of
+from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, put, queue, rejected, run_of
 from tests.harness.stores import eventually
 
 Run = Callable[..., Result]
@@ -36,6 +37,16 @@ def test_locks_as_a_table(client: Client, run: Run) -> None:
         heads, row = run("locks", "list").stdout.splitlines()
     assert heads.split()[:4] == ["NAME", "KIND", "HOLDER", "SINCE"]
     assert row.startswith("nightly export  lock  host-0 pid 100  2026-11-24T02:00:00Z")
+
+
+def test_calls_that_wait_for_a_limit_follow_the_locks(client: Client, run: Run) -> None:
+    lease = client.grant(600).id
+    waiting = WaitingCalls(backlogs=(Backlog(name="crm(7)", calls=900, since=NOW),))
+    put(client, Keys(client.namespace).waiting_calls(lease), waiting, lease)
+    heads, row = run("locks", "list").stdout.splitlines()[-2:]
+    assert heads.split() == ["LIMIT", "WAITING", "CALLS", "SINCE"]
+    assert row.split()[:2] == ["crm(7)", "900"]
+    assert "crm" not in run("locks", "list", "--name", "crm").stdout
 
 
 def test_json_is_the_body_of_the_api(client: Client, run: Run) -> None:

@@ -244,6 +244,34 @@ def test_the_manuals_test_worker_obeys_a_tasks_options(tmp_path: Path) -> None:
     assert "2 passed" in run(tmp_path, "pytest -o jobguard_isolate=true")
 
 
+RATED = """
+import time
+import jobguard
+from celery import Celery
+from celery.contrib.testing.worker import start_worker
+
+app = Celery("shop", broker="memory://", backend="cache+memory://")
+jobguard.install(app)
+CRM = {"limit": [], "at_most": 1, "per": 3, "name": "crm"}
+
+@app.task(jobguard=CRM)
+def push(): return time.time()
+
+@app.task(jobguard=CRM)
+def pull(): return time.time()
+
+def test_rate():
+    with start_worker(app, perform_ping_check=False):
+        first = push.delay().get(timeout=30)
+        assert pull.delay().get(timeout=30) >= first + 3
+"""
+
+
+def test_a_test_worker_obeys_a_shared_rate(tmp_path: Path) -> None:
+    write(tmp_path, test_shop=RATED)
+    assert "1 passed" in run(tmp_path, "pytest -o jobguard_isolate=true")
+
+
 def test_the_manuals_seed_serves_the_start_and_each_test(tmp_path: Path) -> None:
     write(tmp_path, seed=example_with("def seed"), test_shop=READS_AT_START)
     assert "1 passed" in run(tmp_path, "pytest -W error -o jobguard_isolate=true -p seed")

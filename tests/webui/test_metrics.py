@@ -14,13 +14,14 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from jobguard import Client, schedules
+from jobguard import Client, observe, schedules
 from jobguard.observe.problems import ADVICE, JOB, Kind
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Active, Verdict
+from jobguard.runs.records.waiting_calls import Backlog, WaitingCalls
 from jobguard_webui import create_app
 from tests.harness import debian
 from tests.harness.ports import REFUSING
@@ -68,6 +69,20 @@ def jobs(client: Client) -> Client:
 
 def _since(value: bytes) -> bytes:
     return str(json.loads(value)["since"]).encode()
+
+
+def test_waiting_calls_are_added_up_by_task_and_are_no_problem(client: Client, api: FlaskClient) -> None:
+    problems = observe.status(client).attention
+    for host, hours in (("a", 1), ("b", 2)):
+        lease = client.grant(600).id
+        backlog = Backlog(
+            name=f"fetch(host={host})", calls=20, since=datetime.now(UTC) - timedelta(hours=hours)
+        )
+        put(client, Keys(client.namespace).waiting_calls(lease), WaitingCalls(backlogs=(backlog,)), lease)
+    found = values(api.get("/metrics").text)
+    assert found['jobguard_waiting_calls{task="fetch"}'] == 40
+    assert found['jobguard_waiting_calls_seconds{task="fetch"}'] == pytest.approx(7200, abs=300)
+    assert len(observe.status(client).attention) == len(problems)
 
 
 def test_each_job_has_its_numbers(jobs: Client, api: FlaskClient) -> None:

@@ -18,6 +18,7 @@ from flask.typing import ResponseReturnValue
 from jobguard import observe
 from jobguard.errors import JobguardError
 from jobguard.observe.problems import Kind
+from jobguard.runs.records.waiting_calls import Backlog
 from jobguard_webui.reading import first_page, store
 
 bp = Blueprint("monitoring", __name__)
@@ -51,7 +52,9 @@ def readyz() -> ResponseReturnValue:
 def metrics() -> Response:
     """Return the state of all jobs, in Prometheus's text format."""
     with store().with_leader() as client:
-        return Response("".join(_lines(first_page(client))), content_type=CONTENT_TYPE)
+        backlogs = observe.waiting_calls(client, arguments=False)
+        lines = (*_lines(first_page(client)), *_waiting_calls(backlogs, datetime.now(UTC)))
+        return Response("".join(lines), content_type=CONTENT_TYPE)
 
 
 def _lines(view: observe.Overview) -> Iterator[str]:
@@ -147,6 +150,26 @@ def _past_runs(jobs: Sequence[observe.JobHealth]) -> Iterator[str]:
             for job in jobs
             for verdict, count in job.ended.items()
         ],
+    )
+
+
+def _waiting_calls(backlogs: Sequence[Backlog], now: datetime) -> Iterator[str]:
+    calls = Counter[str]()
+    seconds: dict[str, float] = {}
+    for backlog in backlogs:
+        calls[backlog.task] += backlog.calls
+        seconds[backlog.task] = max(seconds.get(backlog.task, 0.0), _seconds_since(backlog.since, now))
+    yield from _family(
+        "jobguard_waiting_calls",
+        "gauge",
+        "How many calls wait in the workers for the task's limit.",
+        [({"task": task}, count) for task, count in calls.items()],
+    )
+    yield from _family(
+        "jobguard_waiting_calls_seconds",
+        "gauge",
+        "How long the next call of the task's slowest key has waited for its limit.",
+        [({"task": task}, waited) for task, waited in seconds.items()],
     )
 
 

@@ -33,7 +33,7 @@ from jobguard.celery.task.body_output import BodyOutput
 from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.messages import resend, saved_results
 from jobguard.celery.task.messages.delivery import CannotClaim, Delivery, Dropped, Revoked, noted, notes_of
-from jobguard.celery.task.messages.message_fate import NotRun
+from jobguard.celery.task.messages.message_fate import FOR_ROOM_S, NotRun
 from jobguard.celery.task.pool import stacks
 from jobguard.celery.task.pool.pool_process import PoolProcess
 from jobguard.celery.task.pool.shared_files import ActivityReport, WorkerDirectory
@@ -331,16 +331,31 @@ class ClaimedRun:
         resend.carry_out(self.delivery, self.delivery.fate(NotRun.OVER), why)
         raise Revoked(why) from None
 
+    def _comes_back_late(self) -> bool:
+        """Whether a run that finds no room now would miss its deadline at its next try."""
+        record = self.claim.opened.record
+        if record.claimed or record.deadline is None:
+            return False
+        return (
+            self.process.client.store_time() + timedelta(seconds=FOR_ROOM_S)
+            > record.deadline + DEADLINE_GRACE
+        )
+
     def _give_back(self) -> None:
         keys = self.process.keys
         delivery = self.delivery
         claim = self.claim
+        why = notes_of(delivery.request).body.found_no_room
+        if why and self._comes_back_late():
+            self._end_unstarted(
+                Verdict.LATE, f"its task's limit had no room before its start_deadline: {why}"
+            )
         step = claim_endings.give_back(
             keys, delivery.occurrence, attempt=claim.attempt, lease=claim.lease.id, delete_child=False
         )
         self._send(step, is_given_back=True)
         self._log_end(datetime.now(UTC), "given back", "its message comes again")
-        if why := notes_of(delivery.request).body.found_no_room:
+        if why:
             resend.drop(delivery, delivery.fate(NotRun.NO_ROOM), why)
         resend.carry_out(delivery, delivery.fate(NotRun.HANDED_BACK))
 

@@ -26,6 +26,7 @@ from jobguard.celery.task.options.call_limit_option import OPTION
 from jobguard.celery.task.pool.shared_files import ENVIRONMENT, WorkerDirectory
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.leases.broker_contact import self_check
+from jobguard.celery.worker.lines.waiting_room import WaitingRoom
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import GuardedRequest, on_revoked
 from jobguard.celery.worker.shared import Shared
@@ -42,6 +43,7 @@ _MAINTAIN_S = 0.5
 _LOOP_RUNS_S = 1.0
 _BRPOP_S = 1.0
 _MAIN = "jobguard_main"
+_ROOM = "jobguard_waiting_room"
 
 
 def guard_if_spawned() -> None:
@@ -87,6 +89,20 @@ def _share_memory_with_pool() -> None:
     atexit.register(gc.unfreeze)
 
 
+def _add_waiting_room(worker: Any) -> None:
+    """Let calls with a `limit` wait between Celery's consumer and its pool."""
+    room = WaitingRoom(getattr(worker, _MAIN).shared, worker)
+    setattr(worker, _ROOM, room)
+    on_lost_connection = worker.consumer.on_close
+
+    def close_room_first() -> None:
+        room.close()
+        on_lost_connection()
+
+    worker.consumer.on_task_request = room.receive
+    worker.consumer.on_close = close_room_first
+
+
 class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
     """The boot step that guards the tasks. It starts first and stops last.
 
@@ -112,6 +128,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         _refuse_eventlet(pool)
         starts = getattr(worker, "pool_start_method", "fork"), billiard.get_start_method(allow_none=True)
         spawns = sys.platform != "linux" or not {*starts} <= {"fork", None}
+        self._is_prefork = pool == "prefork"
         self._forks = pool == "prefork" and not spawns
         directory = WorkerDirectory.make(spawns=spawns)
         self._guard = TaskGuard(app)
@@ -155,6 +172,8 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
             look_at_tasks()
 
         worker.consumer.update_strategies = guard_them_first
+        if self._is_prefork:
+            _add_waiting_room(worker)
         allow_forks_beside_threads()
         if self._forks:
             _share_memory_with_pool()
@@ -194,15 +213,18 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
         """Note which runs the worker holds, because Celery forgets them when it stops consuming."""
         if worker.hub is not None:
             compat.finish_reading_results(worker.hub)
-        self._held = remote_control.held_requests()
+        self._held = [request for request in remote_control.held_requests() if not request.waits_in_line]
+        if room := getattr(worker, _ROOM, None):
+            room.close()
 
     def stop(self, worker: Any) -> None:
-        """Requeue the runs that will not start here. Celery would keep them until the last task has ended."""
+        """Requeue the waiting calls and runs. Celery would keep the runs until the last task has ended."""
         unpooled = [request for request in self._held if request.leave_pool()]
         unstarted = [
             request for request in unpooled if request.time_start is None and not request.acknowledged
         ]
-        if not unstarted or not worker_state.active_requests:
+        room: WaitingRoom | None = getattr(worker, _ROOM, None)
+        if not (room and room.has_messages) and not (unstarted and worker_state.active_requests):
             return
         transport = worker.consumer.connection and worker.consumer.connection.transport
         if transport and transport.driver_type == "redis":
@@ -213,6 +235,8 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
             # If the broker is unreachable, the leading beat sends the run again.
             with suppress(*worker.consumer.connection_errors):
                 request.message.requeue()
+        if room:
+            room.hand_back()
 
     def register_with_event_loop(self, worker: Any, hub: Any) -> None:
         """Keep noting that the event loop runs, and let Celery soon notice a killed pool process."""
@@ -227,3 +251,5 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
         if maintain := getattr(worker.pool, "maintain_pool", None):
             timers.append(hub.call_repeatedly(_MAINTAIN_S, maintain))
         self._timers = timers
+        if room := getattr(worker, _ROOM, None):
+            room.open(hub)

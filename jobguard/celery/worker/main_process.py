@@ -3,7 +3,7 @@
 It has five threads besides Celery's event loop. The keeper's thread never waits for the store. The
 background thread talks to the store, which may take long. The third sleeps until an operator asks for a
 body's stack, and the fourth talks to the broker if the store is unreachable (broker_contact.py). The fifth
-checks whether the worker has stalled (stalls.py).
+checks whether the worker has stalled (stalls.py). Calls that wait for a limit add a sixth (store_rounds.py).
 
 Invariant: nothing talks to the store in the event loop.
 """

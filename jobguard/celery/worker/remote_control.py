@@ -64,7 +64,9 @@ def counts() -> tuple[tuple[str, int, int], ...]:
 def count_unacknowledged() -> int:
     """Count the messages that use up the worker's prefetch limit. Any thread may call this."""
     requests = (request for ref in _all_requests.valuerefs() if (request := ref()))
-    return sum(not (request.acknowledged or _is_dropped(request)) for request in requests)
+    return sum(
+        not (request.acknowledged or request.waits_in_line or _is_dropped(request)) for request in requests
+    )
 
 
 def held_requests() -> list[Any]:
@@ -109,15 +111,17 @@ def _is_dropped(request: Any) -> bool:
     return was_listed and not _is_listed(request) and not request.is_in_thread_pool
 
 
-def _is_listed(request: Request) -> bool:
+def _is_listed(request: Any) -> bool:
     # Look for the object and not its id. A retry has the same id, and may arrive before the delivery that
     # asked for it has ended.
     # Celery has this list since 5.7.
     scheduled = getattr(worker_state, "scheduled_requests", ())
     # Search the lists in the order in which a request passes through them, because another thread may move it
     # meanwhile.
-    lists = scheduled, worker_state.reserved_requests, worker_state.active_requests
-    return any(request in requests for requests in lists)
+    if request in scheduled or request in worker_state.reserved_requests or request.waits_in_line:
+        return True
+    # After its line, a request is reserved again.
+    return request in worker_state.reserved_requests or request in worker_state.active_requests
 
 
 # --- replies that fail ---

@@ -71,12 +71,17 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
     `_goes_back` is set when Celery returns the message to the broker. `_hangs` is None until it is decided
     whether its process hangs. `_future` is from the pool `threads`, which is given messages before a thread
     is free.
+
+    A call with a `limit` `waits_in_line`: see lines/waiting_room.py. After that, `on_end` gets whether its
+    body has returned, unless its process has died.
     """
 
     _main: MainProcess
     _goes_back = False
     _hangs: bool | None = None
     _future: object = None
+    waits_in_line = False
+    on_end: Callable[[bool], None] | None = None
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -88,6 +93,7 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        self.received_at = time.time()
         remote_control.count_message(self)
         if HEADER in self.request_dict or getattr(self.task, OPTION, None) is not None:
             self.request_dict[SERIALIZER] = registry.type_to_name.get(self.content_type)
@@ -101,6 +107,12 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
     def is_in_thread_pool(self) -> bool:
         """Whether the pool `threads` has this request. It keeps its queue when the connection is lost."""
         return isinstance(self._future, Future) and not self._future.done()
+
+    def report_end(self, *, has_returned: bool) -> None:
+        on_end = self.on_end
+        self.on_end = None
+        if on_end:
+            on_end(has_returned)
 
     def leave_pool(self) -> bool:
         """Take this request back from the pool, if possible. Returns whether the pool will not start it."""
@@ -274,9 +286,13 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
 def _unless_late(execute_using_pool: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(execute_using_pool)
     def execute(self: GuardedRequest, *args: Any, **kwargs: Any) -> Any:
-        if HEADER in self.request_dict:
-            self.drop_if_late()
-        result = execute_using_pool(self, *args, **kwargs)
+        try:
+            if HEADER in self.request_dict:
+                self.drop_if_late()
+            result = execute_using_pool(self, *args, **kwargs)
+        except TaskRevokedError:
+            self.report_end(has_returned=False)
+            raise
         self._future = getattr(result, "f", None)
         return result
 
@@ -311,7 +327,12 @@ def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
                 self.note_body_end(_unwrapped(value.exception), value.traceback)
             else:
                 self.note_body_end(None)
-        return on_success(self, outcome, **kwargs)
+        result = on_success(self, outcome, **kwargs)
+        if self.on_end and isinstance(outcome, tuple):
+            failed, value, _ = outcome
+            if not (failed and isinstance(_unwrapped(value.exception), _PROCESS_IS_GONE)):
+                self.report_end(has_returned=not failed)
+        return result
 
     return notice_the_end
 

@@ -31,6 +31,9 @@ class Shared:
         lock lease is tied to the worker's lease `locks_go_with`. If that is 0, new calls do not use it: see
         runs/lock_leases.py. The keeper's thread sets `lease` to what the pool processes know, and takes the
         `events`, to which any thread may append.
+
+        `tickets` has the nonces of the entries that the event loop keeps for waiting calls. It last looked
+        after them at the monotonic time `tickets_checked_at`.
         """
         self.settings = settings
         self.directory = directory
@@ -43,6 +46,8 @@ class Shared:
         self.lease = WorkerLease()
         self.lock_session: Session | None = None
         self.locks_go_with = 0
+        self.tickets: set[str] = set()
+        self.tickets_checked_at = 0.0
         self.clock_offset: float | None = None
         self.events: deque[Event] = deque()
 

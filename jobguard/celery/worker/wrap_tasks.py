@@ -31,7 +31,7 @@ from jobguard.celery.task import held_hooks, other_libraries, subtasks
 from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.messages.delivery import Notes, noted, notes_of, retry_due, retry_error
 from jobguard.celery.task.options import call_limits
-from jobguard.celery.task.options.call_limit_option import read_option
+from jobguard.celery.task.options.call_limit_option import check_shared_names, read_option
 from jobguard.celery.task.pool import backend_waits
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
@@ -72,6 +72,10 @@ def wrap_tasks(app: celery.Celery, guard: TaskGuard, main: MainProcess | None = 
             task._jobguard_option = read_option(task)
         except (TypeError, AttributeError, ImportError, ConfigurationError) as error:
             raise CannotGuard(f"task {name} cannot be guarded: {error}") from error
+    try:
+        check_shared_names(filter(None, (task._jobguard_option for task in app.tasks.values())))
+    except ConfigurationError as error:
+        raise CannotGuard(str(error)) from error
 
 
 def _is_marked(cls: type) -> bool:

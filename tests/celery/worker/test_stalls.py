@@ -113,7 +113,14 @@ def test_an_idle_worker_does_not_ask_the_broker(rig: Rig) -> None:
 
 
 def unacknowledged(name: str) -> Mock:
-    return Mock(id=name, request_dict={}, acknowledged=False, _eta_timer_entry=None, is_in_thread_pool=False)
+    return Mock(
+        id=name,
+        request_dict={},
+        acknowledged=False,
+        _eta_timer_entry=None,
+        is_in_thread_pool=False,
+        waits_in_line=False,
+    )
 
 
 def test_a_worker_that_holds_all_it_may_prefetch_has_not_stalled(rig: Rig) -> None:

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery, Task, shared_task
@@ -228,12 +229,12 @@ def boot(app: Celery) -> Any:
 
 def running(app: Celery) -> Any:
     """A worker that starts, with a consumer that counts how often it looked at the tasks."""
-    worker = SimpleNamespace(app=app, jobguard_main=None, looked=0)
+    worker = SimpleNamespace(app=app, jobguard_main=Mock(), looked=0)
 
     def look_at_tasks() -> None:
         worker.looked += 1
 
-    worker.consumer = SimpleNamespace(update_strategies=look_at_tasks)
+    worker.consumer = Mock(update_strategies=look_at_tasks)
     return worker
 
 

@@ -19,6 +19,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Role
 from jobguard.runs.records.run import Active, Attempt, Checkpoint, Verdict
+from jobguard.runs.records.waiting_calls import Backlog, WaitingCalls
 from jobguard_webui import auth
 from tests.harness.sample_records import ANN, done, ended, put, run_of, worker
 from tests.webui.conftest import OURS, sign_in
@@ -135,6 +136,20 @@ def test_only_operators_see_the_arguments_in_the_key_of_a_task(
     (shown,) = observe.locks(client, arguments=False).items
     assert (shown.name, shown.waiters) == ("shop.mail(…)", 1)
     assert not observe.locks(client, containing="alice", arguments=False).items
+
+
+def test_only_operators_see_the_arguments_of_waiting_calls(
+    app: Flask, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(auth, "NEW_S", 0.0)
+    lease = client.grant(600).id
+    backlog = Backlog(name='shop.mail(to="alice")', calls=1234, since=datetime.now(UTC))
+    put(client, Keys(client.namespace).waiting_calls(lease), WaitingCalls(backlogs=(backlog,)), lease)
+    assert seen_by("operator", app, client, ["/locks/", "/metrics"], "alice") == ["/locks/"]
+    assert seen_by("viewer", app, client, ["/locks/"], "alice") == []
+    assert [(it.name, it.calls) for it in observe.waiting_calls(client, arguments=False)] == [
+        ("shop.mail(…)", 1234)
+    ]
 
 
 @pytest.mark.slow

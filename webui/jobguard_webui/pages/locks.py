@@ -37,6 +37,7 @@ def index() -> ResponseReturnValue:
         "locks/index.html",
         page=page,
         waiting=waiting,
+        backlogs=read(observe.waiting_calls, containing=name, arguments=g.visitor.may_change),
         elections=elections,
         hanging=_hanging(),
         filter=name,

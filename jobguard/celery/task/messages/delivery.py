@@ -4,7 +4,7 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 from celery.app.task import Context as CeleryContext
@@ -78,6 +78,8 @@ class Delivery:
         if header is None:
             logger.error("%s[%s] not run: unreadable jobguard header %r", task.name, request.id, value)
             raise Dropped("its jobguard header cannot be read: is a newer version publishing?")
+        if ticket := ticket_of(request):
+            return cls(task, request, header, header.occurrence, ticket.nonce)
         return cls(task, request, header, header.occurrence)
 
     @classmethod
@@ -234,6 +236,22 @@ setattr(CeleryContext, NAME, None)
 SERIALIZER = "_jobguard_serializer"
 """The main process notes the message's serializer on the request, because only it sees the message."""
 setattr(CeleryContext, SERIALIZER, None)
+
+TICKET = "_jobguard_ticket"
+setattr(CeleryContext, TICKET, None)
+
+
+class CallTicket(NamedTuple):
+    """The entry that the main process has put in the queue of a `limit`: see runs/call_lines.py."""
+
+    nonce: str
+    place: bytes
+    passes_on: bool
+
+
+def ticket_of(request: object) -> CallTicket | None:
+    ticket = getattr(request, TICKET, None)
+    return ticket if isinstance(ticket, CallTicket) else None
 
 
 def noted(request: object) -> Notes | None:

@@ -23,7 +23,7 @@ from jobguard.runs.records.header import Header
 
 # A run that cannot start now is tried again after this time. A beat waits just as long.
 LATER_S = 30.0
-_FOR_ROOM_S = 5.0
+FOR_ROOM_S = 5.0
 # How long a worker pauses before it sends a message on for the first time, the second time, and so on.
 # Workers poll Redis each second, and Redis gives a message to the worker that has waited longest. After a
 # pause of whole seconds, the sender would be that worker, and would get its own message back each time.
@@ -243,7 +243,7 @@ def _first_row(event: NotRun | Death, message: MessageFacts) -> Fate:
             return _pass_on(message, "it was sent without the store, and no beat has planned it yet")
 
         case NotRun.NO_ROOM:
-            return Fate(MessageAction.RESEND, Callers.WAIT, header, _FOR_ROOM_S)
+            return Fate(MessageAction.RESEND, Callers.WAIT, header, FOR_ROOM_S)
         case NotRun.HANDED_BACK if message.unacknowledged:
             return Fate(MessageAction.REQUEUE)
         # This includes IN_USE, because the claim of the other copy may be about to be taken back.

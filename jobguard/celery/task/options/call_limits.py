@@ -14,6 +14,8 @@ If a call cannot have the key, one of these follows:
     the `limit` is full, and has neither `wait` nor `on_skip`      send this call again, to run later
     another call has the key, or completed in the `once` window    skip this call
 
+A call that has waited in the main process brings a ticket, which becomes its entry: see runs/call_lines.py.
+
 A skipped call returns None, because `Ignore` would leave chords and callers waiting. If the store does not
 answer, a call is sent again, and starts later.
 
@@ -37,8 +39,9 @@ from jobguard.celery.compat import Context, Task
 from jobguard.celery.task import body_end, subtasks
 from jobguard.celery.task.body_end import BodyEnd, ClaimStep, How, ending
 from jobguard.celery.task.messages import saved_results
-from jobguard.celery.task.messages.delivery import Dropped, notes_of
+from jobguard.celery.task.messages.delivery import Dropped, notes_of, ticket_of
 from jobguard.celery.task.messages.message_fate import LATER_S
+from jobguard.celery.task.options import rate
 from jobguard.celery.task.options.call_limit_option import CallLimitOption
 from jobguard.celery.task.options.postponing import POSTPONED, has_met_outage, postpone
 from jobguard.celery.task.pool.pool_process import HOST, PoolProcess
@@ -160,6 +163,19 @@ class LimitedCall:
             time.sleep(pause)
             pause = min(2 * pause, _PAUSE_MAX_S)
 
+    def count_start(self) -> None:
+        """Return when the rate lets the body start. Raises Ignore or Reject if the call comes again later."""
+        process = self.process
+        limit = self.option.limit
+        while True:
+            lease = process.lease_to_claim_on(time.monotonic() + process.settings.claim_timeout)
+            if self.unscheduled:
+                process.report(Activity.NOTHING, self.nonce, lease.id)
+            if (after_s := rate.count_start(process, self._turn(), lease.id, limit)) is None:
+                return
+            self._come_again(f"{self.name} has used its {limit.at_most} starts in {limit.per_s:g} s", after_s)
+            time.sleep(_PAUSE_MAX_S)
+
     def _enter(self, lease: WorkerLease, old_completion: int) -> TurnQueue | None:
         """Enter the queue for the key. Returns the queue, or None if the worker's lease has expired.
 
@@ -173,8 +189,10 @@ class LimitedCall:
         # reports.
         if self.unscheduled:
             process.report(Activity.NOTHING, self.nonce, lease.id)
+        place = process.keys.turn(self.name, lease.id, self.nonce)
+        has_ticket = (ticket := ticket_of(self.request)) and ticket.place == place
         # Look first, because the entry of a call that will not wait would be in the way of other calls.
-        if option.at_most > 1 and not option.wait:
+        if option.at_most > 1 and not option.wait and not has_ticket:
             line = self._look(lease)
             if len(line.turns) >= option.at_most:
                 return line
@@ -187,6 +205,8 @@ class LimitedCall:
             within=self.within,
             lock_lease=0 if self.within else lease.lock_lease,
         )
+        if has_ticket:
+            step = call_limits.take_over(process.keys, self._turn(), place, lease.lock_lease or lease.id)
         try:
             return process.send(step, time.monotonic() + process.settings.claim_timeout)
         except LeaseNotFound:
@@ -195,7 +215,7 @@ class LimitedCall:
             raise
         # The entry was sent, and may or may not be in the store.
         except BaseException:
-            self.leave_to_main(process.keys.turn(self.name, lease.id, self.nonce))
+            self.leave_to_main(place)
             raise
 
     def _turn(self) -> QueuedCall:
@@ -419,11 +439,16 @@ class LimitedCall:
         """End this delivery with an exception. Return if it cannot be resent, and must keep waiting."""
         if not self.option.postpones:
             raise self._refusal(stood)
-        why = self._taken_by(stood)
+        self._come_again(self._taken_by(stood))
+
+    def _come_again(self, why: str, after_s: float = 0.0) -> None:
+        """End this delivery of a call whose `limit` is full. Return if it cannot be resent."""
         if not self.unscheduled:
             notes_of(self.request).body.found_no_room = why
             raise Reject(why, requeue=True)
-        if postpone(self.process, self.task, self.request, _AFTER_FULL_S, key=self.name):
+        after_s = max(after_s, _AFTER_FULL_S)
+        apart_s = self.option.per / self.option.at_most
+        if postpone(self.process, self.task, self.request, after_s, key=self.name, apart_s=apart_s):
             logger.debug("%s is sent again, to run later: %s", self, why)
             raise Dropped(f"sent again, to run later: {why}")
 
@@ -457,12 +482,8 @@ class LimitedCall:
 
         If the store does not answer, the worker's main process deletes the entry later.
         """
-        # The claim of a scheduled run depends on the same lease. The run's outcome is recorded next, and says
-        # whether that lease has lived.
         step = self.leaving(key, token)
-        lived = not self.unscheduled or self.process.holds(lease)
-        if sparing.has_lock:
-            lived |= boottime() < self.process.lease().for_body(lease.id, lease.ttl, sparing).expires_at
+        lived = self._has_lived(lease, sparing)
         try:
             known = self.process.client.txn_known(step.compare, step.success, timeout=_LEAVE_S)
         except Unavailable, OutcomeUnknown, ServerError:
@@ -471,6 +492,22 @@ class LimitedCall:
         # If the step was sent twice and the entry is gone, the first send has deleted it, provided that the
         # lease still lived.
         return known.response.succeeded or (known.repeated and lived)
+
+    def pass_on(self, key: bytes, token: int, lease: WorkerLease, sparing: Sparing) -> bool:
+        """Leave this call's entry to the main process's next call. Returns whether it was still ours."""
+        lived = self._has_lived(lease, sparing)
+        try:
+            return call_limits.still_holds(key, token).send(self.process.client, _LEAVE_S)
+        except Unavailable, OutcomeUnknown, ServerError:
+            return lived
+
+    def _has_lived(self, lease: WorkerLease, sparing: Sparing) -> bool:
+        # The claim of a scheduled run depends on the same lease. The run's outcome is recorded next, and says
+        # whether that lease has lived.
+        lived = not self.unscheduled or self.process.holds(lease)
+        if sparing.has_lock:
+            lived |= boottime() < self.process.lease().for_body(lease.id, lease.ttl, sparing).expires_at
+        return lived
 
     def leaving(self, key: bytes, token: int) -> Transaction[bool]:
         """Return the step that deletes this call's entry. After `regain`, its token may be another."""
@@ -494,7 +531,9 @@ def run(
 ) -> Any:
     """Run a task's body while this call holds `key` in the store, or skip the body if other calls hold it."""
     notes = notes_of(request)
-    stoppable = notes.claimed[0] if notes.claimed else StoppableBody(secrets.token_hex(16))
+    ticket = ticket_of(request)
+    own_nonce = ticket.nonce if ticket else secrets.token_hex(16)
+    stoppable = notes.claimed[0] if notes.claimed else StoppableBody(own_nonce)
     nonce = stoppable.nonce + KEY_OF_RUN if notes.claimed else stoppable.nonce
     sender = _sending_run(process, request) if option.per_run else None
     within = sender.original if sender else None
@@ -523,7 +562,11 @@ def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -
         # Waiting for the store would hold up all tasks behind this one.
         if call.unscheduled and outage_s > _OVERDUE_S:
             raise Unavailable(f"the worker has not reached the store for {outage_s:.0f} s")
-        held = call.take()
+        held = None
+        if call.option.per:
+            call.count_start()
+        else:
+            held = call.take()
     except Skipped as skipped:
         logger.info("%s skipped: %s", call, skipped)
         notes_of(call.request).body.skipped = str(skipped)
@@ -543,6 +586,8 @@ def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -
         if call.unscheduled:
             raise
         raise Reject(f"it could not ask for {call.name}: {error}", requeue=True) from error
+    if held is None:
+        return body()
     if isinstance(held, Completed):
         return saved_results.decode_result(held.result)
     run = _HeldRun(call, held, stoppable)
@@ -585,7 +630,10 @@ class _HeldRun:
         match ended.step:
             case ClaimStep.FINISH | ClaimStep.RETRY:
                 done = call.is_once and returned and ended.step is ClaimStep.FINISH and not has_failed
-                leave = partial(call.leave, held.key, held.token, held.lease, self.stoppable.sparing)
+                ticket = ticket_of(call.request)
+                passes_on = returned and ticket and ticket.passes_on and ticket.place == held.key
+                give_up = call.pass_on if passes_on else call.leave
+                leave = partial(give_up, held.key, held.token, held.lease, self.stoppable.sparing)
                 kept = self._complete(end.value) if done else leave()
                 if returned and not kept:
                     what = f"{call.name} (token {held.token})"

@@ -1,5 +1,6 @@
 """Keep the claims on a worker's lease in line with the bodies that its processes report."""
 
+import time
 from collections.abc import Iterable
 
 from celery.utils.log import get_logger
@@ -136,6 +137,9 @@ def _free_abandoned(shared: Shared, claims: Claims, places: dict[bytes, str]) ->
             reason = "no process of its worker runs it"
             if shared.send(abandoning(shared.keys, shared.keys.occurrence(key), active, token, reason)):
                 logger.warning("jobguard: gave back %s: %s", key.decode(), reason)
+    # The tickets of an event loop that hangs would keep the slots from other workers.
+    if time.monotonic() < shared.tickets_checked_at + shared.settings.session_ttl:
+        known |= shared.tickets.copy()
     for key, nonce in places.items():
         if not {nonce, nonce.removesuffix(KEY_OF_RUN)} & known:
             _remove_place(shared, key)

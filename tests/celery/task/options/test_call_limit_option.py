@@ -258,3 +258,60 @@ def test_a_retry_from_a_copy_of_the_request_carries_none_of_our_notes() -> None:
     with suppress(Retry):  # before 5.7, the body's request is that of a plain call
         task()
     assert not any(sent)
+
+
+RATE = {"limit": ["customer"], "at_most": 100, "per": "1m", "name": "crm"}
+
+
+@pytest.mark.parametrize(("per", "seconds"), [("1m", 60), ("1h30m", 5400), (0.5, 0.5)])
+def test_a_rate_has_a_duration(app: Celery, per: object, seconds: float) -> None:
+    assert asked(app, RATE | {"per": per}).per == seconds
+
+
+@pytest.mark.parametrize(
+    ("said", "refusal"),
+    [
+        *(
+            (RATE | {"per": per}, 'is needed for "per"')
+            for per in (0, "soon", None, True, float("nan"), "9999w")
+        ),
+        *((RATE | {"name": name}, 'is needed for "name"') for name in ("", 7, "crm()")),
+        (RATE | {"wait": 5}, 'remove "wait" and "on_skip"'),
+        ({"lock": [], "per": 60}, '"per" is for "limit"'),
+        ({"once": [], "window": 60, "name": "crm"}, '"name" is for "lock" and "limit"'),
+    ],
+    ids=str,
+)
+def test_a_rate_or_name_that_makes_no_sense_is_refused(app: Celery, said: object, refusal: str) -> None:
+    with pytest.raises(ConfigurationError, match=refusal):
+        asked(app, said)
+
+
+def other_task(app: Celery, said: object) -> CallLimitOption | None:
+    @app.task(name="other", jobguard=said, shared=False)
+    def other(page: int, account: int, token: str = "") -> None: ...
+
+    return read_option(other)
+
+
+def test_tasks_with_one_name_share_a_key_whatever_their_arguments_are_called(app: Celery) -> None:
+    other = other_task(app, RATE | {"limit": ["account"]})
+    assert other
+    assert asked(app, RATE, shared=False).name((7,), {}) == other.name((1, 7), {}) == "crm(7)"
+    wrap_tasks(app, NoGuard())  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("said", "what"),
+    [
+        ({"lock": ["account"], "name": "crm"}, "their kind"),
+        (RATE | {"limit": ["account"], "per": 30}, '"at_most" and "per"'),
+        (RATE | {"limit": []}, "their number of arguments"),
+        (RATE | {"limit": ["token"]}, "which arguments have names that sound secret"),
+    ],
+)
+def test_tasks_with_one_name_must_agree(app: Celery, said: object, what: str) -> None:
+    asked(app, RATE, shared=False)
+    other_task(app, said)
+    with pytest.raises(CannotGuard, match=f"share the name 'crm', so they must agree in {what}"):
+        wrap_tasks(app, NoGuard())  # type: ignore[arg-type]

@@ -220,7 +220,10 @@ def test_a_scheduled_run_waits_for_a_slot_of_its_limit(fleet: Fleet, customer: i
     fleet.started(task, customer)
     run = bench.plan(f"job {customer}", task)
     bench.send(run, task, 1, customer, str(gate))
-    fleet.said(f"[{task_id(bench.namespace, run, 1)}] not run: {task}(")
+    if fleet.pool == "prefork":
+        until(lambda: fleet.locks(task, customer)[0].waiters == 1, "the run has a ticket")
+    else:
+        fleet.said(f"[{task_id(bench.namespace, run, 1)}] not run: {task}(")
     assert bench.done(run) is None
     gate.touch()
     assert (holder.get(PATIENCE_S), bench.verdict(run).verdict) == ("result", "ran")

@@ -1,0 +1,205 @@
+"""Real workers whose calls wait for a limit, judged by the tasks' own journal."""
+
+import os
+import signal
+import time
+from bisect import bisect_left
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+import redis
+from celery.exceptions import TaskRevokedError
+
+from jobguard import observe
+from jobguard.client import Client
+from jobguard.errors import LockLost
+from jobguard.operate import release_holders
+from jobguard.operate.audited import Actor
+from jobguard.runs.keys import task_id
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Verdict
+from tests.harness import redis_broker
+from tests.harness.ports import free_ports
+from tests.harness.stores import Node
+from tests.harness.workers import PATIENCE_S, Bench, WorkerProcess, until
+
+pytestmark = pytest.mark.slow
+
+
+def start(bench: Bench, *options: str, **environment: str) -> WorkerProcess:
+    return bench.worker("-c", "3", *options, app="tests.celery.call_limits_app", **environment)
+
+
+def operator(bench: Bench) -> Client:
+    return Client([bench.store.url], namespace=bench.namespace, timeout=30)
+
+
+def wait_for_backlog(bench: Bench, calls: int) -> None:
+    with operator(bench) as client:
+        until(lambda: sum(it.calls for it in observe.waiting_calls(client)) == calls, f"{calls} calls wait")
+
+
+def send(bench: Bench, numbers: range, gate: Path | None = None, task: str = "in_line") -> None:
+    with bench.caller() as app:
+        for number in numbers:
+            app.send_task(task, (number, gate and str(gate)), ignore_result=True)
+
+
+def started(bench: Bench) -> list[int]:
+    return [line["number"] for line in bench.journal() if line["event"] == "started"]
+
+
+def assert_each_ran_once_and_alone(bench: Bench, calls: int) -> None:
+    until(lambda: len(bench.journal()) >= 2 * calls, "all calls have finished")
+    until(lambda: not bench.client.prefix(bench.keys.prefix("locks")).kvs, "no ticket is left")
+    wait_for_backlog(bench, 0)
+    assert sorted(started(bench)) == list(range(calls))
+    assert [line["event"] for line in bench.journal()] == ["started", "finished"] * calls
+
+
+def test_a_shutdown_hands_the_waiting_calls_back_while_a_body_still_runs(bench: Bench) -> None:
+    old, gate = start(bench), bench.gate("first")
+    send(bench, range(30), gate)
+    wait_for_backlog(bench, 29)
+    old.process.terminate()
+    with redis.Redis.from_url(bench.broker) as broker:
+        until(lambda: broker.llen("celery") == 29, "the calls are back in their queue")
+    start(bench)
+    wait_for_backlog(bench, 29)
+    gate.touch()
+    assert old.process.wait(PATIENCE_S) == 0
+    assert_each_ran_once_and_alone(bench, 30)
+    assert started(bench) == list(range(30))
+
+
+def test_calls_wait_beyond_the_visibility_timeout_and_through_a_pause(bench: Bench) -> None:
+    paused, gate = start(bench, TEST_VISIBILITY="4", TEST_TTL="60"), bench.gate("first")
+    send(bench, range(10), gate)
+    wait_for_backlog(bench, 9)
+    with redis.Redis.from_url(bench.broker) as broker:
+
+        def oldest() -> float:
+            return float(broker.zrange("unacked_index", 0, 0, withscores=True)[0][1])
+
+        delivered = oldest()
+        until(lambda: oldest() > delivered + 4, "the worker has renewed its messages")
+        paused.process.send_signal(signal.SIGSTOP)
+        until(lambda: oldest() < time.time() - 4, "their visibility timeout is over")
+    # A worker requeues such messages when it starts.
+    start(bench, TEST_VISIBILITY="4")
+    wait_for_backlog(bench, 18)
+    paused.process.send_signal(signal.SIGCONT)
+    gate.touch()
+    assert_each_ran_once_and_alone(bench, 10)
+
+
+def test_waiting_calls_outlast_a_store_outage(bench: Bench) -> None:
+    worker = start(bench, TEST_TTL="3", TEST_TIMEOUT="1")
+    bench.store.pause()
+    try:
+        send(bench, range(20))
+        until(lambda: "wait for the store" in worker.log, "the worker has noticed")
+    finally:
+        bench.store.resume()
+    assert_each_ran_once_and_alone(bench, 20)
+
+
+def test_waiting_calls_return_at_once_after_a_restart_of_the_broker(
+    tmp_path: Path, store: Node, redis_url: str
+) -> None:
+    (port,) = free_ports(1)
+    server = redis_broker.Server(tmp_path / "redis", port, {"appendonly": "yes", "appendfsync": "always"})
+    server.start()
+    bench = Bench(tmp_path, store, f"redis://127.0.0.1:{port}/0", f"restart {port}", backend=redis_url)
+    try:
+        start(bench)
+        start(bench)
+        send(bench, range(30), gate := bench.gate("first"))
+        wait_for_backlog(bench, 29)
+        server.kill()
+        until(
+            lambda: len(bench.client.prefix(bench.keys.prefix("locks")).kvs) == 1, "the tickets are given up"
+        )
+        server.start()
+        gate.touch()
+        assert_each_ran_once_and_alone(bench, 30)
+    finally:
+        bench.close()
+        bench.client.close()
+        server.kill()
+
+
+def test_a_waiting_call_ends_when_it_expires_or_is_revoked(bench: Bench) -> None:
+    start(bench)
+    send(bench, range(2), gate := bench.gate("first"))
+    with bench.caller() as app:
+        revoked, expired = app.send_task("in_line", (8,)), app.send_task("in_line", (9,), expires=4)
+        until(lambda: revoked.id in bench.workers[0].log, "the worker has the call")
+        revoked.revoke()
+        for call in (revoked, expired):
+            with pytest.raises(TaskRevokedError):
+                call.get(PATIENCE_S)
+    wait_for_backlog(bench, 1)
+    gate.touch()
+    assert_each_ran_once_and_alone(bench, 2)
+
+
+def test_a_released_or_killed_call_fails_alone_although_its_slot_would_pass_on(bench: Bench) -> None:
+    start(bench)
+    gates = [bench.gate(name) for name in ("first", "released", "killed")]
+    with bench.caller() as app, operator(bench) as client:
+        calls = [app.send_task("in_line", (number, str(gate))) for number, gate in enumerate(gates)]
+        last = app.send_task("in_line", (3,))
+        wait_for_backlog(bench, 3)
+        gates[0].touch()
+        until(lambda: 1 in started(bench), "the second call runs")
+        (lock,) = observe.locks(client).items
+        release_holders.release(
+            client, lock.id, revision=lock.revision, actor=Actor(by="ann", via="test", reason="it hangs")
+        )
+        gates[1].touch()
+        with pytest.raises(LockLost):
+            calls[1].get(PATIENCE_S)
+        until(lambda: 2 in started(bench), "the third call runs")
+        os.kill(next(line["pid"] for line in bench.journal() if line["number"] == 2), signal.SIGKILL)
+        assert last.get(PATIENCE_S) == 3
+    assert started(bench) == [0, 1, 2, 3]
+
+
+def test_a_scheduled_run_gets_the_next_slot_or_a_verdict_that_names_the_limit(bench: Bench) -> None:
+    start(bench)
+    send(bench, range(10), gate := bench.gate("first"))
+    wait_for_backlog(bench, 9)
+    deadline = datetime.now(UTC) + timedelta(seconds=4)
+    late = bench.plan("late", "in_line", deadline=deadline)
+    headers = {HEADER: header(bench.namespace, late, 1, "skip") | {"deadline": deadline.timestamp()}}
+    with bench.caller() as app:
+        app.send_task(
+            "in_line", (99,), task_id=task_id(bench.namespace, late, 1), headers=headers, ignore_result=True
+        )
+    done = bench.verdict(late)
+    assert done.verdict is Verdict.LATE
+    assert "limit had no room before its start_deadline: in_line() is held by" in done.reason
+    run = bench.plan("patient", "in_line")
+    bench.send(run, "in_line", 1, 10)
+    wait_for_backlog(bench, 10)
+    gate.touch()
+    assert bench.verdict(run).verdict is Verdict.RAN
+    assert_each_ran_once_and_alone(bench, 11)
+    assert started(bench)[:3] == [0, 10, 1]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_two_tasks_share_a_rate_across_workers_and_a_restart(bench: Bench, pool: str) -> None:
+    first = start(bench)
+    start(bench, "-P", pool)
+    send(bench, range(12), task="rated")
+    send(bench, range(12, 24), task="rated_too")
+    until(lambda: len(started(bench)) >= 4, "the first window is full")
+    first.stop()
+    start(bench)
+    until(lambda: len(started(bench)) >= 24, "all calls have started")
+    assert sorted(started(bench)) == list(range(24))
+    times = sorted(line["at"] for line in bench.journal() if line["event"] == "started")
+    assert max(bisect_left(times, at + 1.5) - number for number, at in enumerate(times)) <= 4
