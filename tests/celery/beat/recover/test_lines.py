@@ -73,6 +73,8 @@ def test_no_run_overtakes_one_that_was_just_added(stage: Stage, operator: Client
 def test_an_operators_action_brings_the_next_round_forward(
     stage: Stage, operator: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if not stage.client.endpoints.kind.has_nodes:
+        pytest.skip("a database is not watched for operators' actions")
     monkeypatch.setattr(term, "_IDLE_S", 3600)
     leading = stage.term_of(stage.term(job(every_s=1e9)))
 
