@@ -1,4 +1,4 @@
-"""Start runs by hand: repeat runs that have ended, or backfill a past window of time.
+"""Start runs by hand: repeat runs that have ended. backfills.py does that for a past window of time.
 
 A run is identified by its job and its planned time. So a new run has the planned time of the old one plus a
 microsecond, and the old one stays as it is. A task that works on its planned time then does the same work,
@@ -13,7 +13,6 @@ Invariant: a repeat has the job's present arguments, so it gets no checkpoint th
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
-from itertools import islice, takewhile
 from shlex import quote
 from typing import Annotated
 
@@ -21,10 +20,9 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
-from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, prefix_end, put_op
-from jobguard.etcd.wire import RangeRequest
+from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, put_op
 from jobguard.jobs.message_times import timing_of
-from jobguard.jobs.times import DAY, Cron, known_period_s, times_of
+from jobguard.jobs.times import DAY, known_period_s, times_of
 from jobguard.observe.facts.runs import WENT_WRONG, RunProgress
 from jobguard.observe.facts.schedules import defined, is_attended
 from jobguard.observe.facts.subtasks import is_redone
@@ -36,7 +34,6 @@ from jobguard.observe.ids import run_id as id_of
 from jobguard.observe.problems import Kind, Trait, has_trait
 from jobguard.observe.reader import Reader
 from jobguard.observe.views.run_in_full import latest_repeat
-from jobguard.operate import backfill_days
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
 from jobguard.operate.followers import following
 from jobguard.operate.schedules import record_at
@@ -46,15 +43,9 @@ from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.run import Checkpoint, Done, Open, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.state import reads, state_of
-from jobguard.runs.transaction_parts import Seen
 
 AT_ONCE = 200
 """How many runs one request starts at most, because each takes a transaction."""
-BACKFILL_MAX = 1000
-"""The most runs in one backfill."""
-
-# This many runs go into one transaction, with two compares each.
-_BACKFILL_STEP = 50
 
 Moment = Annotated[datetime, msgspec.Meta(tz=True)]
 
@@ -99,6 +90,18 @@ def started_by_hand(schedule: StoredSchedule, nominal: datetime, now: datetime, 
         requested_at=now,
         period_s=period_s,
     )
+
+
+def repeating(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
+    """Return a repeat's record. It is late on purpose, so it may wait for at least a day."""
+    record = started_by_hand(schedule, nominal, now, cluster_id)
+    deadline = max(record.deadline or now, now + DAY)
+    return msgspec.structs.replace(record, overlap=overlap_of_repeats(schedule), deadline=deadline)
+
+
+def overlap_of_repeats(schedule: StoredSchedule) -> str:
+    """A repeat waits for a run that is in its way, because no other run would do its work."""
+    return "allow" if schedule.policy.get("overlap") == "allow" else "wait"
 
 
 # --- repeat one run -------------------------------------------------------------------------------
@@ -165,7 +168,7 @@ def run_again(
     while True:
         schedule = defined(client, before.job)
         now = store_time(client)
-        opened = _repeating(schedule.record, _repeat(before).nominal, now, client.cluster_id())
+        opened = repeating(schedule.record, _repeat(before).nominal, now, client.cluster_id())
         # The run is not late, although it was due long ago.
         opened = msgspec.structs.replace(opened, not_before=now.replace(microsecond=0))
         if not no_after:
@@ -178,7 +181,7 @@ def run_again(
             compare_absent(keys.done(after)),
         ]
         writes = [put_op(keys.open(after), encode(opened))]
-        how = _without_leaders(schedule.record) if no_after else ""
+        how = without_leaders(schedule.record) if no_after else ""
         if not start_over and (last := next(_checkpoints(Reader(client), [before]))):
             if client.txn(seen).succeeded:
                 _check_same_call(client, before, last, schedule.record)
@@ -195,7 +198,7 @@ def run_again(
             return None
 
 
-def _without_leaders(schedule: StoredSchedule) -> str:
+def without_leaders(schedule: StoredSchedule) -> str:
     return f", without {', '.join(schedule.after)}" if schedule.after else ""
 
 
@@ -364,142 +367,3 @@ def run_all_again(
         with suppress(NotFound, CannotResume):
             started.append(repeat_of(client, run_id, actor=actor, start_over=start_over))
     return started
-
-
-# --- backfill a window, once the caller has confirmed its number of runs --------------------------
-
-
-class Window(msgspec.Struct, frozen=True, kw_only=True):
-    """The runs that a backfill would start."""
-
-    job: str
-    count: int
-    first: datetime | None = None
-    last: datetime | None = None
-    # With "wait" the runs go one after the other, and with "allow" side by side.
-    overlap: str = ""
-
-
-def preview_backfill(client: Client, job: str, start: datetime, end: datetime) -> Window:
-    """Return which runs a backfill from `start` until just before `end` would start.
-
-    Raises NotFound if the job is not planned, and ConfigurationError if the window cannot be backfilled.
-    """
-    schedule, nominals = _planned_times(client, job, start, end)
-    return Window(
-        job=job,
-        count=len(nominals),
-        first=nominals[0] if nominals else None,
-        last=nominals[-1] if nominals else None,
-        overlap=_overlap(schedule.record),
-    )
-
-
-def backfill(
-    client: Client,
-    job: str,
-    start: datetime,
-    end: datetime,
-    *,
-    count: int,
-    actor: Actor,
-    no_after: bool = False,
-) -> list[Occurrence]:
-    """Plan the runs of the window from `start` until just before `end`, even if the job is paused.
-
-    `count` is the number of runs that the caller has confirmed. The job's policies apply. If its runs must
-    not overlap, they run one after the other. A run ends as late if no worker starts it within a day, or
-    within a longer `start_deadline`. Each run follows the policy `after`, unless `no_after` is set.
-
-    Raises NotFound, ConfigurationError and NotConfirmed. Each 50 runs are planned in one transaction, the
-    oldest first, so after an error some of them may be planned.
-    """
-    schedule, nominals = _planned_times(client, job, start, end)
-    if len(nominals) != count:
-        raise NotConfirmed(f"the window holds {len(nominals)} runs, and {count} were confirmed")
-    now = store_time(client)
-    shift = _shift(client, job, nominals)
-    opens = [_backfilled(schedule.record, nominal + shift, now, client.cluster_id()) for nominal in nominals]
-    opens = opens if no_after else following(client, schedule.record, opens, now)
-    without = _without_leaders(schedule.record) if no_after else ""
-    for position in range(0, len(opens), _BACKFILL_STEP):
-        part = opens[position : position + _BACKFILL_STEP]
-        _plan(client, schedule, part, actor, f"{position + 1} to {position + len(part)} of {count}{without}")
-    return [record.occurrence for record in opens]
-
-
-def _planned_times(
-    client: Client, job: str, start: datetime, end: datetime
-) -> tuple[Seen[StoredSchedule], Sequence[datetime]]:
-    if start >= end or end > store_time(client):
-        raise ConfigurationError("a backfill needs a window in the past, with its start before its end")
-    seen = defined(client, job)
-    try:
-        times = times_of(seen.record.fingerprint)
-        after = times.after(start - _MICROSECOND)
-        nominals = list(islice(takewhile(lambda nominal: nominal < end, after), BACKFILL_MAX + 1))
-    except ValueError as error:
-        raise ConfigurationError(f"{job} cannot be backfilled: {error}") from None
-    except OverflowError:
-        raise ConfigurationError("a backfill needs a later start than the year 1") from None
-    if len(nominals) > BACKFILL_MAX:
-        raise ConfigurationError(
-            f"the window holds more than {BACKFILL_MAX} runs: split it into smaller windows"
-        )
-    if isinstance(times, Cron) and (times.business_days or seen.record.carried):
-        backfill_days.check_years(job, times, nominals)
-        nominals = backfill_days.as_recorded(client, job, times, nominals)
-    return seen, nominals
-
-
-def _shift(client: Client, job: str, nominals: Sequence[datetime]) -> timedelta:
-    """Return how much later the new runs are due, because two runs of a job cannot share a time."""
-    keys = Keys(client.namespace)
-    shift = _MICROSECOND
-    if not nominals:
-        return shift
-    # The stamp of a whole second, without its Z, is the prefix of the stamps of all its fractions.
-    first, last = (Occurrence(job, nominals[at].replace(microsecond=0)) for at in (0, -1))
-    asked = [
-        RangeRequest(key=of(first)[:-1], range_end=prefix_end(of(last)[:-1]), keys_only=True)
-        for of in (keys.open, keys.done)
-    ]
-    there = {keys.occurrence(kv.key).nominal for kvs in Reader(client).read(*asked).ranges for kv in kvs}
-    while any(nominal + shift in there for nominal in nominals):
-        shift += _MICROSECOND
-    return shift
-
-
-def _backfilled(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
-    record = _repeating(schedule, nominal, now, cluster_id)
-    expires = timing_of(schedule.options).planned_expiry(nominal, record.deadline or now)
-    return msgspec.structs.replace(record, trigger="backfill", expires=expires)
-
-
-def _repeating(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
-    """Return a repeat's record. It is late on purpose, so it may wait for at least a day."""
-    record = started_by_hand(schedule, nominal, now, cluster_id)
-    deadline = max(record.deadline or now, now + DAY)
-    return msgspec.structs.replace(record, overlap=_overlap(schedule), deadline=deadline)
-
-
-def _overlap(schedule: StoredSchedule) -> str:
-    """A repeat waits for a run that is in its way, because no other run would do its work."""
-    return "allow" if schedule.policy.get("overlap") == "allow" else "wait"
-
-
-def _plan(
-    client: Client, schedule: Seen[StoredSchedule], opens: Sequence[Open], actor: Actor, part: str
-) -> None:
-    keys = Keys(client.namespace)
-    job = schedule.record.job
-    window = f"{part}: {opens[0].occurrence.stamp} to {opens[-1].occurrence.stamp}"
-    audit = actor.audit("backfill", f"schedule {job}", after=window)
-    absent = [compare_absent(of(record.occurrence)) for record in opens for of in (keys.open, keys.done)]
-    seen = [compare_mod(keys.schedule(job), schedule.mod_revision), *absent]
-    if not commit(
-        client, audit, seen, [put_op(keys.open(record.occurrence), encode(record)) for record in opens]
-    ):
-        raise NotConfirmed(
-            f"{job} was changed or backfilled meanwhile: {part} and those after them are not planned"
-        )

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from jobguard import Client, observe, schedules
 from jobguard.body.stacks import Call, StackRequests
 from jobguard.observe.facts.runs import RunProgress
-from jobguard.operate import manual_runs, people
+from jobguard.operate import backfills, people
 from jobguard.operate.manual_runs import repeat_of
 from jobguard.runs.call_limits import QueuedCall
 from jobguard.runs.keys import Keys, Occurrence
@@ -164,7 +164,7 @@ def test_a_run_names_the_operator_who_started_it(client: Client, pages: FlaskCli
         "bob": schedules.trigger(client, "digest", actor=by("bob")),
         "eve": repeat_of(client, finished(client, 86400 * 30), actor=by("eve")),
     }
-    manual_runs.backfill(client, "digest", now - timedelta(days=1), now, count=1, actor=by("joe"))
+    backfills.backfill(client, "digest", now - timedelta(days=1), now, count=1, actor=by("joe"))
     (filled,) = (each for each in observe.runs(client).items if each.trigger == "backfill")
     started["joe"] = Occurrence("digest", filled.nominal_time)
     for number in range(600):  # more than one page of the audit log

@@ -88,7 +88,8 @@ def night(stage: Stage) -> Iterator[Night]:
         operators(stage) as client,
         patch.object(client, "store_time", lambda: stage.now),
         patch("jobguard.operate.manual_runs.store_time", lambda _: stage.now),
-        patch("jobguard.schedules.store_time", lambda _: stage.now),
+        patch("jobguard.operate.backfills.store_time", lambda _: stage.now),
+        patch("jobguard.operate.controls.store_time", lambda _: stage.now),
     ):
         yield Night(stage, client)
 

@@ -14,7 +14,7 @@ import pytest
 from jobguard import Client, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.times import next_look
-from jobguard.operate import manual_runs
+from jobguard.operate import backfills
 from jobguard.operate.definition import Definition
 from jobguard.operate.edits import carry_out
 from jobguard.operate.schedules import preview_change, save
@@ -87,7 +87,7 @@ def team_on(stage: Stage, by_deploy: bool) -> Iterator[Team]:
     with (
         operators(stage) as client,
         patch("jobguard.operate.schedules.store_time", lambda _: stage.now),
-        patch("jobguard.operate.manual_runs.store_time", lambda _: stage.now),
+        patch("jobguard.operate.backfills.store_time", lambda _: stage.now),
     ):
         yield Team(stage, client, by_deploy)
 
@@ -175,10 +175,10 @@ def test_after_a_restore_a_run_that_may_have_happened_is_only_reported(team: Tea
 def test_a_backfill_repeats_the_run_that_an_earlier_list_gave_to_its_month(team: Team) -> None:
     team.change(at("06-01"), payroll("06-25"))
     team.change(at("08-01"), payroll())
-    repeats = manual_runs.backfill(team.client, "work", at("05-01"), at("08-01"), count=3, actor=ANN)
+    repeats = backfills.backfill(team.client, "work", at("05-01"), at("08-01"), count=3, actor=ANN)
     assert [period_of(run.nominal) for run in repeats] == [at("05-25T09"), at("06-24T09"), at("07-23T09")]
     with pytest.raises(ConfigurationError, match="no holidays for 2026"):
-        manual_runs.preview_backfill(team.client, "work", at("01-01") - 30 * DAY, at("02-01"))
+        backfills.preview_backfill(team.client, "work", at("01-01") - 30 * DAY, at("02-01"))
 
 
 def test_status_gives_advice_before_the_list_runs_out(team: Team) -> None:
