@@ -40,7 +40,7 @@ from jobguard.jobs.preview import Fire, by_the_clock
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.schedules import resumed_schedule
 from jobguard.observe.wording import named
-from jobguard.operate import sent_by_celery, warnings
+from jobguard.operate import actions, sent_by_celery, warnings
 from jobguard.operate.audited import Actor
 from jobguard.operate.definition import Definition
 from jobguard.operate.edits import carry_out
@@ -200,14 +200,15 @@ def remove(call: Invocation, job: str, reason: str) -> None:
 
     A job that hosts start themselves is removed until one of them starts it again.
     """
-    removed = with_masks(operations.remove(call.client, job, actor=by_cli(reason)))
+    outcome = actions.remove(call.client, job, actor=by_cli(reason))
+    removed = with_masks(outcome.result)
     if call.client.get(Keys(call.client.namespace).schedule(job)):
         call.answer(
             {"job": job, "removed": removed}, f"{job} is no longer a job of hosts. The beat keeps it."
         )
         return
     call.answer({"job": job, "removed": removed}, f"{job} is no longer planned.")
-    warn(warnings.of_open_runs(call.client, job))
+    warn(outcome.warnings)
 
 
 @command(
@@ -272,11 +273,10 @@ def take_over(call: Invocation, app: str, reason: str) -> None:
 )
 def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> None:
     """Pause a job. Runs that are due meanwhile are skipped, and not caught up. No deploy ends the pause."""
-    before = observe.schedule(call.client, job)
-    operations.pause(call.client, job, actor=by_cli(reason), until=until)
+    outcome = actions.pause(call.client, job, actor=by_cli(reason), until=until)
     ends = f"until {utc(until)}" if until else "until it is resumed"
     call.answer(lambda: observe.schedule(call.client, job), f"{job} is paused {ends}.")
-    warn(warnings.of_pause(call.client, before))
+    warn(outcome.warnings)
 
 
 @command(schedules, reads=False, epilog="Example: jobguard schedules resume digest")
@@ -361,18 +361,18 @@ def trigger(call: Invocation, job: str, wait: bool, timeout: timedelta | None, r
             f"no run was started, because --wait would wait for your own hold, by {hold.who}: start the job "
             "after the deploy, or leave out --wait"
         )
-    occurrence = operations.trigger(call.client, job, actor=actor)
-    raised = list(warnings.of_trigger(call.client, occurrence))
+    outcome = actions.trigger(call.client, job, actor=actor)
+    occurrence = outcome.result
     call.answer(
         {
             "job": job,
             "nominal_time": occurrence.nominal,
             "run_id": observe.run_id(occurrence),
-            "warning": " ".join(texts(raised)),
+            "warning": " ".join(texts(outcome.warnings)),
         },
         f"{job} starts as the run of {occurrence.stamp}.",
     )
-    warn(raised)
+    warn(outcome.warnings)
     if wait:
         ended = operations.wait_for(
             call.client, occurrence, timeout=timeout.total_seconds() if timeout else None
@@ -410,14 +410,15 @@ def backfill(
         window = operations.preview_backfill(call.client, job, start, end)
         call.answer(window, lambda: _print_window(window))
         return
-    planned = operations.backfill(
+    outcome = actions.backfill(
         call.client, job, start, end, count=confirm, actor=by_cli(reason), no_after=no_after
     )
+    planned = outcome.result
     call.answer(
         {"job": job, "planned": [run.nominal for run in planned]},
         f"{len(planned)} runs of {job} are planned.",
     )
-    warn(warnings.of_hold(call.client))
+    warn(outcome.warnings)
 
 
 def _print_window(window: operations.Window) -> None:

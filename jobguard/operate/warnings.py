@@ -1,7 +1,4 @@
-"""Say what an operator should know about an action on a job, although it is carried out.
-
-The command, the page and the REST API all report these warnings, so none of them knows more than the others.
-"""
+"""Say what an operator should know about an action on a job, although it is carried out."""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

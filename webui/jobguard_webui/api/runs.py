@@ -9,7 +9,7 @@ from flask import Blueprint, g, url_for
 from msgspec.structs import replace
 
 from jobguard import observe
-from jobguard.operate import followers, manual_runs, stacks, warnings
+from jobguard.operate import actions, followers, manual_runs, stacks, warnings
 from jobguard.operate.audited import IdempotentRequest, KeyReused
 from jobguard.operate.manual_runs import NotConfirmed
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
@@ -134,7 +134,7 @@ def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAg
     wanted = manual_runs.Wanted(
         **{name: getattr(asked, name) for name in manual_runs.Wanted.__struct_fields__}
     )
-    started = manual_runs.run_all_again(
+    outcome = actions.repeat_all(
         store().client,
         wanted,
         count=asked.count,
@@ -142,8 +142,7 @@ def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAg
         key=own_key(key),
         start_over=asked.start_over,
     )
-    held = list(warnings.of_hold(store().client))
-    return StartedAgain(started=[_started(run, held) for run in started])
+    return StartedAgain(started=[_started(run, outcome.warnings) for run in outcome.result])
 
 
 @bp.post("/<id>/again")

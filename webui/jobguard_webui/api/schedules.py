@@ -11,7 +11,7 @@ from werkzeug.exceptions import BadRequest
 from jobguard import observe, schedules
 from jobguard.jobs.preview import Fire
 from jobguard.observe.facts.schedules import resumed_schedule
-from jobguard.operate import warnings
+from jobguard.operate import actions, warnings
 from jobguard.operate.audited import Actor, KeyReused
 from jobguard.operate.definition import Definition
 from jobguard.operate.edits import carry_out
@@ -181,9 +181,8 @@ def remove(id: Id, revision: Revision, why: Reason) -> Removed:
     Runs that are already planned still start.
     """
     job = observe.job_of(id)
-    removed = schedules.remove(store().client, job, actor=by_api(why.reason), revision=revision)
-    raised = warnings.of_open_runs(store().client, job)
-    return Removed(job=job, removed=with_masks(removed), warnings=texts(raised))
+    outcome = actions.remove(store().client, job, actor=by_api(why.reason), revision=revision)
+    return Removed(job=job, removed=with_masks(outcome.result), warnings=texts(outcome.warnings))
 
 
 @bp.get("/schedules/<id>/backfills")
@@ -202,11 +201,11 @@ def plan_backfill(id: Id, asked: Backfill) -> Backfilled:
     """
     job = observe.job_of(id)
     window = (utc(asked.start), utc(asked.end))
-    planned = schedules.backfill(
+    outcome = actions.backfill(
         store().client, job, *window, count=asked.count, actor=by_api(asked.reason), no_after=asked.no_after
     )
-    raised = warnings.of_hold(store().client)
-    return Backfilled(job=job, planned=[run.nominal for run in planned], warnings=texts(raised))
+    planned = [run.nominal for run in outcome.result]
+    return Backfilled(job=job, planned=planned, warnings=texts(outcome.warnings))
 
 
 @bp.get("/schedules/<id>/fires")
@@ -228,10 +227,8 @@ def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> observe.Schedu
     job = observe.job_of(id)
     until = asked.until and utc(asked.until)
     client = store().client
-    before = observe.schedule(client, job)
-    schedules.pause(client, job, actor=by_api(asked.reason), until=until, revision=revision)
-    raised = warnings.of_pause(client, before)
-    return msgspec.structs.replace(observe.schedule(client, job), warnings=texts(raised))
+    outcome = actions.pause(client, job, actor=by_api(asked.reason), until=until, revision=revision)
+    return msgspec.structs.replace(observe.schedule(client, job), warnings=texts(outcome.warnings))
 
 
 @bp.post("/schedules/<id>/resume")
@@ -253,10 +250,10 @@ def resume(id: Id, why: Reason, revision: SeenRevision = None) -> observe.Schedu
 def trigger(id: Id, why: Reason, key: RequestKey | None = None) -> Started:
     """Start one more run of a job now, even if the job is paused."""
     job = observe.job_of(id)
-    occurrence = schedules.trigger(store().client, job, actor=by_api(why.reason), key=own_key(key))
-    run_id = observe.run_id(occurrence)
-    warning = " ".join(texts(warnings.of_trigger(store().client, occurrence)))
-    return Started(job=job, nominal_time=occurrence.nominal, run_id=run_id, warning=warning)
+    outcome = actions.trigger(store().client, job, actor=by_api(why.reason), key=own_key(key))
+    run = outcome.result
+    warning = " ".join(texts(outcome.warnings))
+    return Started(job=job, nominal_time=run.nominal, run_id=observe.run_id(run), warning=warning)
 
 
 @bp.get("/late")

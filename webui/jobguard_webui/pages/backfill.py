@@ -9,7 +9,7 @@ from werkzeug.datastructures import MultiDict
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.time_zones import zone_name
-from jobguard.operate import warnings
+from jobguard.operate import actions
 from jobguard_webui.auth import by_form
 from jobguard_webui.formats import field, viewer_zone
 from jobguard_webui.hidden_fields import SENT_BEFORE, hidden_number, is_sent_first
@@ -40,11 +40,11 @@ def start(id: str) -> ResponseReturnValue:
         window = _window(form)
         if not is_sent_first():
             return _page(id, form, refused=SENT_BEFORE)
-        planned = schedules.backfill(store().client, job, *window, count=count, actor=by_form())
+        outcome = actions.backfill(store().client, job, *window, count=count, actor=by_form())
     except (schedules.NotConfirmed, ConfigurationError) as error:
         return _page(id, form, refused=str(error))
-    flash(f"{_runs(len(planned))} of {job} will start.", "good")
-    warn(warnings.of_hold(store().client))
+    flash(f"{_runs(len(outcome.result))} of {job} will start.", "good")
+    warn(outcome.warnings)
     return redirect(url_for("schedules.show", id=id), code=303)
 
 

@@ -9,7 +9,7 @@ from werkzeug.exceptions import BadRequest
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.observe.facts.skipped_runs import skipped_lately
-from jobguard.operate import warnings
+from jobguard.operate import actions
 from jobguard.operate.audited import KeyReused
 from jobguard.operate.warnings import ActionWarning
 from jobguard_webui.auth import by_form, own_key
@@ -45,8 +45,7 @@ def start() -> ResponseReturnValue:
 
     def trigger(job: str) -> Iterable[ActionWarning]:
         # With a key for each job, a form that is sent again starts only what it has not started before.
-        run = schedules.trigger(store().client, job, actor=who, key=own_key(form and f"{form} {job}"))
-        return warnings.of_trigger(store().client, run)
+        return actions.trigger(store().client, job, actor=who, key=own_key(form and f"{form} {job}")).warnings
 
     if done := _each(trigger):
         flash(f"{_jobs(done)} started by hand.", "good")
@@ -60,9 +59,7 @@ def pause() -> ResponseReturnValue:
     seen = seen_revision(request.form)
 
     def pause_one(job: str) -> Iterable[ActionWarning]:
-        before = observe.schedule(store().client, job)
-        schedules.pause(store().client, job, actor=who, until=until, revision=seen)
-        return warnings.of_pause(store().client, before)
+        return actions.pause(store().client, job, actor=who, until=until, revision=seen).warnings
 
     try:
         if "job" not in form:

@@ -16,7 +16,7 @@ from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, times_of
 from jobguard.observe.differences import DST, OVERLAP, FieldChange, differences
 from jobguard.observe.facts.schedules import defined, fires_of
-from jobguard.operate import warnings
+from jobguard.operate import actions, warnings
 from jobguard.operate.edits import carry_out
 from jobguard.operate.revert import WantedDefinition, revert
 from jobguard.operate.schedules import (
@@ -113,10 +113,10 @@ def remove(id: str) -> ResponseReturnValue:
     job = plan.job
     revision = _revision(plan, form)
     try:
-        schedules.remove(client, job, actor=by_form(), revision=revision)
+        outcome = actions.remove(client, job, actor=by_form(), revision=revision)
     except schedules.ScheduleChanged as changed:
         return render_template("schedules/remove.html", plan=changed.now), 412
-    warn(warnings.of_open_runs(client, job))
+    warn(outcome.warnings)
     if plan.source == HOSTS:
         flash(f"{job} is removed, until a host starts it again.", "good")
         return redirect(url_for("schedules.index"), code=303)

@@ -245,7 +245,7 @@ def test_runs_due_in_a_pause_are_skipped_though_no_beat_led_then(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, until: datetime | None, resumed: tuple[int, ...]
 ) -> None:
     """A second or late resume does not make the pause longer."""
-    monkeypatch.setattr(schedules, "store_time", lambda _: stage.now)
+    monkeypatch.setattr("jobguard.operate.controls.store_time", lambda _: stage.now)
     hourly = job(every_s=3600, catch_up={"all": 2})
     stage.term(hourly)
     with operators(stage) as client:
@@ -316,7 +316,7 @@ def test_a_paused_job_is_not_late_while_no_beat_leads(stage: Stage) -> None:
 def test_a_pause_outlives_a_deploy_and_leaves_no_backlog(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(schedules, "store_time", lambda _: stage.now)
+    monkeypatch.setattr("jobguard.operate.controls.store_time", lambda _: stage.now)
     stage.term()
     pause(stage)
     for minute in (1, 2, 3):

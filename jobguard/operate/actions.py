@@ -1,0 +1,72 @@
+"""Carry out an operator's action on a job, and return its outcome with its warnings.
+
+The command, the page and the REST API only show an `Outcome`, so none of them knows more than the others.
+"""
+
+from dataclasses import dataclass
+from datetime import datetime
+
+from jobguard import observe
+from jobguard.client import Client
+from jobguard.operate import backfills, controls, followers, manual_runs, schedules, warnings
+from jobguard.operate.audited import Actor
+from jobguard.operate.definition import Definition
+from jobguard.operate.warnings import ActionWarning
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.operator import Audit
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome[T]:
+    result: T
+    warnings: list[ActionWarning]
+
+
+def trigger(client: Client, job: str, *, actor: Actor, key: str = "") -> Outcome[Occurrence]:
+    run = controls.trigger(client, job, actor=actor, key=key)
+    return Outcome(run, [*warnings.of_trigger(client, run)])
+
+
+def pause(
+    client: Client, job: str, *, actor: Actor, until: datetime | None = None, revision: int | None = None
+) -> Outcome[None]:
+    before = observe.schedule(client, job)
+    controls.pause(client, job, actor=actor, until=until, revision=revision)
+    return Outcome(None, [*warnings.of_pause(client, before)])
+
+
+def remove(client: Client, job: str, *, actor: Actor, revision: int | None = None) -> Outcome[Definition]:
+    removed = schedules.remove(client, job, actor=actor, revision=revision)
+    return Outcome(removed, [*warnings.of_open_runs(client, job)])
+
+
+def backfill(
+    client: Client,
+    job: str,
+    start: datetime,
+    end: datetime,
+    *,
+    count: int,
+    actor: Actor,
+    no_after: bool = False,
+) -> Outcome[list[Occurrence]]:
+    runs = backfills.backfill(client, job, start, end, count=count, actor=actor, no_after=no_after)
+    return Outcome(runs, [*warnings.of_hold(client)])
+
+
+def repeat_all(
+    client: Client,
+    wanted: manual_runs.Wanted,
+    *,
+    count: int,
+    actor: Actor,
+    key: str = "",
+    start_over: bool = False,
+) -> Outcome[list[Occurrence]]:
+    runs = manual_runs.run_all_again(client, wanted, count=count, actor=actor, key=key, start_over=start_over)
+    return Outcome(runs, [*warnings.of_hold(client)])
+
+
+def proceed(client: Client, run_id: str, *, actor: Actor) -> Outcome[Audit]:
+    audit = followers.proceed(client, run_id, actor=actor)
+    return Outcome(audit, [*warnings.of_hold(client)])
