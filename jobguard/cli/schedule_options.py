@@ -118,7 +118,12 @@ def read_duration(ctx: click.Context, parameter: click.Parameter, text: str | No
 
 
 def read_start(ctx: click.Context, parameter: click.Parameter, text: str | None) -> datetime | None:
-    """Parse when something began: a time with its UTC offset, or a duration before now, such as 2h."""
+    """Parse when something began: a time with its UTC offset, or a duration before now, such as 2h.
+
+    A bare date means its start in UTC.
+    """
+    if text and re.fullmatch(r"\d{4}-\d\d-\d\d", text):
+        text += "T00:00Z"
     return _read_from_now(ctx, parameter, text, -1)
 
 

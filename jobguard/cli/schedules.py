@@ -39,7 +39,7 @@ from jobguard.hosts.crontab.users import names_users
 from jobguard.jobs.preview import Fire, by_the_clock
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.schedules import resumed_schedule
-from jobguard.observe.wording import named
+from jobguard.observe.wording import counted_runs, named
 from jobguard.operate import actions, sent_by_celery, warnings
 from jobguard.operate.audited import Actor
 from jobguard.operate.definition import Definition
@@ -416,8 +416,27 @@ def backfill(
     planned = outcome.result
     call.answer(
         {"job": job, "planned": [run.nominal for run in planned]},
-        f"{len(planned)} runs of {job} are planned.",
+        f"{counted_runs(len(planned))} of {job} {'are' if planned[1:] else 'is'} planned.",
     )
+    warn(outcome.warnings)
+
+
+@command(
+    schedules,
+    name="cancel-backfill",
+    reads=False,
+    epilog="Example: jobguard schedules cancel-backfill digest --reason 'wrong month'",
+)
+@click.argument("job")
+@click.argument("started", required=False, callback=read_moment)
+@click.option("--reason", required=True, help="The reason, which every stopped run shows.")
+def cancel_backfill(call: Invocation, job: str, started: datetime | None, reason: str) -> None:
+    """Stop all runs of a backfill that have not started.
+
+    If JOB has several backfills, the command lists their times. Add one of them as STARTED.
+    """
+    outcome = actions.cancel_backfill(call.client, job, started, actor=by_cli(reason))
+    call.answer({"job": job, "stopped": outcome.result}, f"Stopped {counted_runs(outcome.result)} of {job}.")
     warn(outcome.warnings)
 
 
@@ -426,7 +445,11 @@ def _print_window(window: operations.Window) -> None:
         click.echo(f"{window.job} was not due in this window.")
         return
     how = "side by side" if window.overlap == "allow" else "one after the other"
-    click.echo(f"{window.count} runs of {window.job}, {utc(window.first)} to {utc(window.last)}, {how}.")
+    runs = counted_runs(window.count)
+    click.echo(f"{runs} of {window.job}, {utc(window.first)} to {utc(window.last)}, {how}.")
+    if window.done or window.open:
+        click.echo(f"Already done: {window.done}. Waiting or running now: {window.open}.")
+    warn(warnings.of_window(window))
     click.echo(f"Nothing is planned yet: add --confirm {window.count}", err=True)
 
 

@@ -303,3 +303,13 @@ def _about_deadline(late: Done, zone: str) -> str:
 
 def as_argument(job: str) -> str:
     return "-- " * job.startswith("-") + shell_word(job)
+
+
+def counted_runs(count: int) -> str:
+    return f"{count} run{'s' * (count != 1)}"
+
+
+def repeat_words(nominal: datetime) -> str:
+    """Return what follows a run's planned time in a list, in place of its microseconds."""
+    number = nominal.microsecond % 1000
+    return f", repeat {number}" if number else ""

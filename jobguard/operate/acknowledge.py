@@ -29,9 +29,9 @@ _CHANGED = "the problem was changed meanwhile"
 
 
 def acknowledgement_revision(concern: observe.Concern) -> str:
-    """Return a digest of a problem's acknowledgement, by which a caller says what it has seen."""
+    """Return a digest of a problem's jobs and acknowledgement, by which a caller says what it has seen."""
     said = concern.acknowledged
-    return digest(said and (said.by, said.at.isoformat()))
+    return digest(sorted(concern.jobs), said and (said.by, said.at.isoformat()))
 
 
 def jobs_revision(concern: observe.Concern) -> str:

@@ -28,9 +28,18 @@ def trigger(client: Client, job: str, *, actor: Actor, key: str = "") -> Outcome
 
 
 def pause(
-    client: Client, job: str, *, actor: Actor, until: datetime | None = None, revision: int | None = None
+    client: Client,
+    job: str,
+    *,
+    actor: Actor,
+    until: datetime | None = None,
+    revision: int | None = None,
+    keeps_resume: bool = False,
 ) -> Outcome[None]:
+    """Pause a job. `revision` protects a newer pause, and with `keeps_resume` also a newer resume."""
     before = observe.schedule(client, job)
+    if keeps_resume and revision is not None and before.pause_revision > revision:
+        raise schedules.PauseChanged(before)
     controls.pause(client, job, actor=actor, until=until, revision=revision)
     return Outcome(None, [*warnings.of_pause(client, before)])
 
@@ -49,9 +58,16 @@ def backfill(
     count: int,
     actor: Actor,
     no_after: bool = False,
+    identity: str | None = None,
 ) -> Outcome[list[Occurrence]]:
-    runs = backfills.backfill(client, job, start, end, count=count, actor=actor, no_after=no_after)
-    return Outcome(runs, [*warnings.of_hold(client)])
+    plan = backfills.plan_backfill(client, job, start, end)
+    runs = backfills.carry_out(client, plan, count=count, identity=identity, actor=actor, no_after=no_after)
+    return Outcome(runs, [*warnings.of_window(plan.window), *warnings.of_hold(client)])
+
+
+def cancel_backfill(client: Client, job: str, requested_at: datetime | None, *, actor: Actor) -> Outcome[int]:
+    count = backfills.cancel_backfill(client, job, requested_at, actor=actor)
+    return Outcome(count, [*warnings.of_open_runs(client, job)])
 
 
 def repeat_all(

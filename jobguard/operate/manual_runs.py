@@ -134,6 +134,15 @@ def next_repeat(
     )
 
 
+def end_of_chain(client: Client, run_id: str, *, stale: bool = False) -> str:
+    """Return the run to repeat for the work of this one: its latest repeat, if that has ended in vain.
+
+    A job's problem still names the run if its repeat was stopped, but a run can be repeated only once.
+    """
+    last = latest_repeat(Reader(client, stale), occurrence_of(run_id))
+    return last.id if last and last.ended and last.verdict != Verdict.RAN else run_id
+
+
 def repeat_of(
     client: Client, run_id: str, *, actor: Actor, start_over: bool = False, no_after: bool = False
 ) -> Occurrence:
@@ -356,7 +365,7 @@ def run_all_again(
         repeatable = bad_runs(client, wanted)
         if repeatable.count != count:
             raise NotConfirmed(f"{repeatable.count} runs can start again now, and {count} were confirmed")
-        return [run.run_id for run in repeatable.runs]
+        return [end_of_chain(client, run.run_id) for run in repeatable.runs]
 
     request = IdempotentRequest(
         client, key, f"run again {wanted} {actor.reason}{' from scratch' * start_over}"

@@ -24,7 +24,7 @@ from jobguard.observe.reader import Reader
 from jobguard.operate.audited import COMMIT_TIMEOUT_S, Actor, commit, store_time
 from jobguard.runs import claim_endings, host_runs
 from jobguard.runs.call_limits import KEY_OF_RUN
-from jobguard.runs.keys import Keys, Occurrence, cluster_name, stamp
+from jobguard.runs.keys import Keys, Occurrence, cluster_name, period_of, stamp
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verdict, released_by
@@ -257,10 +257,14 @@ def _released(attempt: Attempt, audit: Audit) -> Attempt:
 def run_to_stop(client: Client, job: str, planned: datetime | None = None) -> observe.Run:
     """Return the job's run with this planned time, or else the one that has been running the longest.
 
-    If no run has started, return the one that has waited the longest. Raises NotFound if there is none.
+    If no run has started, return the one that has waited the longest. If the run of `planned` has ended,
+    return its latest repeat. Raises NotFound if there is none.
     """
     runs, _ = unended(Reader(client), job)
-    runs = [run for run in runs if planned in (None, run.nominal_time)]
+    if planned:
+        repeats = [run for run in runs if period_of(run.nominal_time) == planned]
+        latest = sorted(repeats, key=lambda run: run.nominal_time)[-1:]
+        runs = [run for run in runs if run.nominal_time == planned] or latest
     if not runs:
         # This raises NotFound if the job's name is misspelt.
         observe.schedule(client, job)
@@ -289,18 +293,25 @@ def stop_run(client: Client, run: observe.Run, *, actor: Actor, then: Then = The
     end = _end_for_hosts if run.trigger == "host" else _end_for_workers
     # Try again if only the run's record has changed, and no process has started it.
     while not end(client, occurrence, audit):
-        if lock_id := run_to_stop(client, run.job, run.nominal_time).lock_id:
+        if lock_id := _unended(client, occurrence).lock_id:
             raise HolderChanged(observe.lock(client, lock_id))
     return audit
 
 
 def stop_waiting(client: Client, id: str, *, actor: Actor) -> Audit:
     """End a run that no process has started. Raises HolderChanged if one has, and NotFound if it is over."""
-    occurrence = occurrence_of(id)
-    run = run_to_stop(client, occurrence.job, occurrence.nominal)
+    run = _unended(client, occurrence_of(id))
     if run.lock_id:
         raise HolderChanged(observe.lock(client, run.lock_id))
     return stop_run(client, run, actor=actor)
+
+
+def _unended(client: Client, occurrence: Occurrence) -> observe.Run:
+    """Return exactly this run, and never a repeat of it. Raises NotFound if it has ended."""
+    run = run_to_stop(client, occurrence.job, occurrence.nominal)
+    if run.occurrence != occurrence:
+        raise observe.NotFound(f"the run of {occurrence.job} that was due at {occurrence.stamp} has ended")
+    return run
 
 
 def _end_for_workers(client: Client, run: Occurrence, audit: Audit) -> bool:

@@ -39,6 +39,8 @@ def revert(client: Client, job: str, revision: int) -> WantedDefinition:
         raise observe.NotFound(f"the audit log has no edit of {job} after revision {revision}")
     edited = decode(entry.after.encode(), StoredSchedule)
     present = defined(client, job).record
+    if (stored := client.get(Keys(client.namespace).schedule(job))) and stored.create_revision > revision:
+        raise observe.NotFound(f"{job} was removed and added again after this edit, so edit it instead")
     before = _parts(decode(entry.before.encode(), StoredSchedule))
     after = _parts(edited)
     now = _parts(present)

@@ -69,11 +69,12 @@ class ScheduleChanged(JobguardError):
 
 
 class PauseChanged(ScheduleChanged):
-    """Another operator has paused the job after the caller saw it, so nothing was written."""
+    """Another operator has changed the job's pause after the caller saw it, so nothing was written."""
 
     def __init__(self, now: observe.Schedule) -> None:
         until = f" until {now.paused_until:%Y-%m-%dT%H:%M:%SZ}" if now.paused_until else ""
-        JobguardError.__init__(self, f"{now.job} was paused by {now.paused_by}{until}: {now.paused_why}")
+        how = f"paused by {now.paused_by}{until}: {now.paused_why}" if now.paused else "resumed meanwhile"
+        JobguardError.__init__(self, f"{now.job} was {how}")
         self.now = now
 
 
@@ -199,7 +200,7 @@ def preview_change(
     now = store_time(client)
     old = seen.record
     before = definition_of(old)
-    definition = _unmasked(changing if isinstance(changing, Definition) else changing(before), before)
+    definition = unmasked(changing if isinstance(changing, Definition) else changing(before), before)
     new = definition.record(job, by=actor.by, since=now)
     check_options(new.options, old.options)
     _must_fit(new, old)
@@ -560,6 +561,6 @@ def with_masks(definition: Definition) -> Definition:
     return msgspec.structs.replace(definition, **hidden)
 
 
-def _unmasked(definition: Definition, before: Definition) -> Definition:
+def unmasked(definition: Definition, before: Definition) -> Definition:
     known = {name: restored(getattr(definition, name), getattr(before, name)) for name in MESSAGE_FIELDS}
     return msgspec.structs.replace(definition, **known)

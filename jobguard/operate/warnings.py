@@ -11,6 +11,7 @@ from jobguard.observe.facts.schedules import is_attended
 from jobguard.observe.facts.workers import is_unknown
 from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.wording import as_argument, clock
+from jobguard.operate.backfills import Window
 from jobguard.operate.definition import Definition, likely_slips
 from jobguard.operate.followers import given_up_on
 from jobguard.operate.holds import hold_state
@@ -65,6 +66,15 @@ def of_trigger(client: Client, run: Occurrence) -> Iterator[ActionWarning]:
     if overlap := observe.overlap(client, run.job, besides=observe.run_id(run)):
         yield ActionWarning(overlap, f"To stop that one: jobguard runs stop {quote(run.job)}")
     yield from of_hold(client)
+
+
+def of_window(window: Window) -> Iterator[ActionWarning]:
+    """Warn that someone else may have started the same backfill."""
+    if window.backfilled:
+        yield ActionWarning(
+            f"{window.backfilled} of {window.count} periods have been backfilled before.",
+            f"To cancel a backfill: jobguard schedules cancel-backfill {quote(window.job)}",
+        )
 
 
 def of_repeat(client: Client, repeat: Occurrence) -> Iterator[ActionWarning]:

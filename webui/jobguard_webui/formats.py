@@ -25,13 +25,15 @@ from jobguard.observe.differences import policy_in_words
 from jobguard.observe.facts.schedules import about_facts
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.health.jobs.lateness import LATE
-from jobguard.observe.health.undone import undone_since
+from jobguard.observe.health.undone import undone_of, undone_since
 from jobguard.observe.problems import Kind, word_for
 from jobguard.observe.wording import clock as utc_clock
+from jobguard.observe.wording import counted_runs, repeat_words
 from jobguard.observe.wording import duration as long_duration
 from jobguard.observe.wording import in_zone as text_in_zone
 from jobguard.operate.acknowledge import acknowledgement_revision, jobs_revision
 from jobguard.operate.silence import silences_revision
+from jobguard.runs.keys import stamp
 from jobguard.runs.records.run import Verdict
 from jobguard_webui.durations import has_more_to_do, seconds_taken, usual_seconds
 from jobguard_webui.hidden_fields import form_key, sent_to
@@ -82,6 +84,10 @@ def install(app: Flask) -> None:
         silences_revision,
         acknowledgement_revision,
         jobs_revision,
+        counted_runs,
+        repeat_words,
+        stamp,
+        has_undone_work,
     ):
         app.add_template_filter(function)
     app.add_template_test(hanging)
@@ -170,11 +176,11 @@ def local(text: str, error: str = "", written_in: Iterable[str] = ()) -> str:
 def local_stamps(text: str) -> str:
     """Do the same for stamps such as 2026-12-21T02:30:00Z, in a text that has no command to copy."""
 
-    def reworded(stamp: re.Match[str]) -> str:
+    def reworded(found: re.Match[str]) -> str:
         try:
-            return _in_a_sentence(datetime.fromisoformat(stamp[0]))
+            return _in_a_sentence(datetime.fromisoformat(found[0]))
         except ValueError:
-            return stamp[0]
+            return found[0]
 
     return _STAMP.sub(reworded, text)
 
@@ -213,6 +219,10 @@ def calendar(schedule: Schedule) -> str:
 def field(moment: datetime | None) -> str:
     """Format a time for an input of the type datetime-local."""
     return f"{here(moment):%Y-%m-%dT%H:%M:%S}".removesuffix(":00") if moment else ""
+
+
+def has_undone_work(job: JobHealth) -> bool:
+    return bool(undone_of(job, now()))
 
 
 def wall(moment: datetime) -> str:

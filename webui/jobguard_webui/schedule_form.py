@@ -132,7 +132,7 @@ def _when(definition: Definition) -> Fields:
                 "offset": period_text(offset) if offset else "",
             }
         case At(moment=moment):
-            return {"kind": "at", "at": _shown(moment, viewer_zone())}
+            return {"kind": "at", "at": _shown(moment, viewer_zone()), "at_before": moment.isoformat()}
         case Cron() as times:
             shared: Fields = {
                 "kind": "cron",
@@ -189,17 +189,16 @@ def _about(form: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _until(form: Mapping[str, str]) -> datetime | None:
-    if not form.get("until", "").strip():
-        return None
-    zone = read_zone(form)
-    # An end date that the user left alone stays exactly as it is. It may be over, and the field shows neither
-    # fractions of a second nor which of two equal local times is meant.
-    with _reading("until"):
-        before = datetime.fromisoformat(form["until_before"]) if form.get("until_before") else None
-    return before if before and _shown(before, zone) == form["until"] else _coming(form, "until", zone)
+    return _coming(form, "until", read_zone(form)) if form.get("until", "").strip() else None
 
 
 def _coming(form: Mapping[str, str], name: str, zone: tzinfo) -> datetime:
+    # A time that the user left alone stays exactly as it is. It may be over, and the field shows neither
+    # fractions of a second nor which of two equal local times is meant.
+    with _reading(name):
+        before = datetime.fromisoformat(text) if (text := form.get(f"{name}_before")) else None
+    if before and _shown(before, zone) == form.get(name):
+        return before
     moment = read_moment(form, name, zone)
     if moment <= datetime.now(UTC):
         raise WrongField(name, "this time is in the past")

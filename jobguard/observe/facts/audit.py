@@ -162,7 +162,7 @@ def _what(record: Audit, longest: int | None = None) -> str:
             return f"the run of {record.before}, as the run of {record.after}"
         case "trigger":
             return f"the run of {record.after}"
-        case "backfill" | "proceed":
+        case "backfill" | "cancel backfill" | "proceed":
             return record.after
         case "mark sent":
             return f"the runs until {record.after}"

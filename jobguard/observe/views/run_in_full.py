@@ -26,6 +26,7 @@ from jobguard.observe.facts.workers import route
 from jobguard.observe.health.jobs.check import job_health
 from jobguard.observe.health.jobs.hanging import may_hang
 from jobguard.observe.health.jobs.job_health import JobHealth
+from jobguard.observe.ids import NotFound, run_id
 from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import KeyValues, Reader, last_keys, under
@@ -167,6 +168,16 @@ def _has_started(entry: Audit, occurrence: Occurrence) -> bool:
 
 
 # --- its repeats, which an operator has started, each a microsecond after the one before ----------
+
+
+def run_at(client: Client, job: str, due: datetime, *, stale: bool = False) -> str:
+    """Return the id of the run that was due at a time, or else of that period's latest repeat."""
+    asked = Occurrence(job, due)
+    try:
+        return run(client, run_id(asked), stale=stale).id
+    except NotFound:
+        last = latest_repeat(Reader(client, stale), asked) if asked == asked.original else None
+        return last.id if last else run_id(asked)
 
 
 def latest_repeat(reader: Reader, run: Occurrence) -> Run | None:

@@ -203,3 +203,40 @@ def test_the_command_lists_the_audit_log(client: Client) -> None:
     listed = json.loads(command(client, "audit", "--limit", "2", "-o", "json").stdout)
     assert [entry["target"] for entry in listed["items"]] == ["schedule digest", "schedule other"]
     assert "add" in command(client, "audit", "--cursor", listed["next_cursor"]).stdout
+
+
+def revert_link(client: Client) -> str:
+    return f"{EDIT}?back={observe.schedule(client, 'digest').revision - 1}"
+
+
+def test_editing_a_revert_again_keeps_the_earlier_secret(client: Client, pages: FlaskClient) -> None:
+    first = replace(DIGEST, kwargs={"password": "old", "to": "a"})
+    schedules.add(client, "digest", first, actor=ANN)
+    schedules.change(client, "digest", replace(DIGEST, kwargs={"password": "new", "to": "b"}), actor=ANN)
+    page = pages.get(link := revert_link(client)).text
+    for step in ("edit", "preview", "save"):
+        form = Document(link, page).forms[-1]
+        page = pages.post(form.action, data=form.fields.to_dict() | {"step": step}, headers=OURS).text
+    assert schedules.get(client, "digest").kwargs == first.kwargs
+
+
+def test_an_edit_of_a_removed_job_is_not_reverted_in_its_successor(
+    client: Client, pages: FlaskClient
+) -> None:
+    schedules.add(client, "digest", replace(DIGEST, kwargs={"password": "old"}), actor=ANN)
+    schedules.change(client, "digest", DIGEST, actor=ANN)
+    link = revert_link(client)
+    schedules.remove(client, "digest", actor=ANN)
+    schedules.add(client, "digest", replace(DIGEST, task="other"), actor=ANN)
+    assert "was removed and added again" in pages.get(link).text
+
+
+def test_a_one_off_job_that_has_run_can_get_another_owner(client: Client, pages: FlaskClient) -> None:
+    once = schedules.Definition(task="t", at=NOW - timedelta(days=1))
+    put(
+        client,
+        Keys(client.namespace).schedule("digest"),
+        once.record("digest", by="ann", since=NOW - timedelta(days=2)),
+    )
+    send(pages, EDIT, send(pages, EDIT, pages.get(EDIT).text, owner="bob"), step="save")
+    assert schedules.get(client, "digest").owner == "bob"

@@ -10,7 +10,8 @@ from jobguard import Client, schedules
 from jobguard.observe import job_id, late, run_id
 from jobguard.observe.ids import occurrence_of
 from jobguard.operate import people
-from jobguard.operate.manual_runs import run_again
+from jobguard.operate.manual_runs import Wanted, run_again, run_all_again
+from jobguard.operate.release_holders import stop_waiting
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
@@ -221,3 +222,15 @@ def test_a_run_whose_job_has_other_arguments_is_not_resumed(
     refused = api.post(f"/api/v1/runs/{run_id(run)}/again", json={"reason": "fixed"})
     assert (refused.status_code, "mail cannot resume" in refused.text) == (400, True)
     assert not client.prefix(Keys(client.namespace).prefix("open")).kvs
+
+
+def test_a_run_whose_repeat_was_stopped_can_run_again(client: Client, pages: FlaskClient) -> None:
+    fail(client, "a")
+    for microsecond in (1, 2):
+        (run,) = re.findall(r'name="run" value="([^"]+)"', pages.get(f"/again/?job={job_id('a')}").text)
+        pages.post("/again/", data={"run": run}, headers=OURS)
+        (repeat,) = opened(client)
+        assert repeat.nominal.microsecond == microsecond
+        assert f", repeat {microsecond}" in pages.get(f"/runs/{run_id(repeat.occurrence)}").text
+        stop_waiting(client, run_id(repeat.occurrence), actor=ANN)
+    assert run_all_again(client, Wanted(job="a"), count=1, actor=ANN)[0].nominal.microsecond == 3

@@ -10,7 +10,6 @@ from urllib.parse import quote, urlencode
 from jobguard import observe
 from jobguard.observe import job_id, run_id
 from jobguard.observe.ids import opaque
-from jobguard.runs.after import awaiting
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.subtasks import Failing
 from tests.harness.config_readers import silent_reader
@@ -158,6 +157,12 @@ def backfill(operator: Operator) -> None:
     operator.expect_audit("backfill", job)
 
 
+@action("backfill.cancel")
+def cancel_a_backfill(operator: Operator) -> None:
+    operator.submit(page_of(job := operator.world.backfilled_job()), "backfill.cancel")
+    operator.expect_audit("cancel backfill", job)
+
+
 @action("deploy.roll_back")
 def roll_back(operator: Operator) -> None:
     operator.world.version -= 1
@@ -203,20 +208,9 @@ def stop_a_waiting_run(operator: Operator) -> None:
     assert observe.run(operator.world.client, id).verdict == "released"
 
 
-def some_follower(operator: Operator) -> str:
-    world = operator.world
-    run = world.plan()
-    put(
-        world.client,
-        Keys(world.client.namespace).open(run.occurrence),
-        awaiting(run, {world.text(): NOW}, NOW),
-    )
-    return run_id(run.occurrence)
-
-
 @action("runs.proceed")
 def start_a_follower(operator: Operator) -> None:
-    operator.submit(f"/runs/{(id := some_follower(operator))}", "runs.proceed")
+    operator.submit(f"/runs/{(id := run_id(operator.world.follower()))}", "runs.proceed")
     assert observe.run(operator.world.client, id).after == []
 
 
@@ -309,7 +303,7 @@ def stop_a_waiting_run_over_rest(operator: Operator) -> None:
 
 @action("api.runs.proceed")
 def start_a_follower_over_rest(operator: Operator) -> None:
-    operator.call("POST", f"/runs/{(id := some_follower(operator))}/proceed")
+    operator.call("POST", f"/runs/{(id := run_id(operator.world.follower()))}/proceed")
     assert observe.run(operator.world.client, id).after == []
 
 
@@ -351,6 +345,12 @@ def remove_over_rest(operator: Operator) -> None:
 def backfill_over_rest(operator: Operator) -> None:
     window = {name: f"{time}:00Z" for name, time in YEAR.items()}
     operator.call("POST", f"{page_of(operator.world.planned_job())}/backfills", count=1, **window)
+
+
+@action("api.schedules.cancel_backfill")
+def cancel_a_backfill_over_rest(operator: Operator) -> None:
+    operator.call("POST", f"{page_of(job := operator.world.backfilled_job())}/backfills/cancel")
+    operator.expect_audit("cancel backfill", job)
 
 
 @action("api.schedules.pause")

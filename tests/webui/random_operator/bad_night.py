@@ -51,6 +51,8 @@ def furnish(world: World) -> None:
     world.claim(world.plan(world.add_job()))
     world.end(world.plan(world.add_job()), Verdict.RELEASED)
     world.failed_run()
+    world.follower()
+    world.backfilled_job()
     acknowledge(client, world.failed_run().job, actor=ANN)
     acknowledge(client, world.add_job(), actor=ANN, until=NOW + timedelta(days=7))
     for _ in range(2):
@@ -64,6 +66,7 @@ def furnish(world: World) -> None:
     put(client, world.keys.failed_subtasks(sender.job), subtasks)
     schedules.add(client, world.text(), replace(DAILY, kwargs={"accounts": accounts()}), actor=ANN)
     put_config(client, f"mail/{world.random.randrange(10**6)}", accounts(), actor=ANN)
+    put_config(client, "mail/port", 25, actor=ANN)
     silent_reader(client, "web3", "mail")
     removed = world.text()
     schedules.add(client, removed, DAILY, actor=ANN)

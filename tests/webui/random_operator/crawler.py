@@ -26,23 +26,24 @@ _TYPOS = {"datetime-local": "2001-01-01T00:00", "time": "25:00"}
 
 
 class Person:
-    def __init__(self, app: Flask, name: str, random: Random) -> None:
+    def __init__(self, app: Flask, name: str, random: Random, token: str = TOKEN) -> None:
+        self.expects_outage = False
         self.app = app
         self.name = name
         self.random = random
         self._browser = FlaskClient(app, app.response_class)
-        self._browser.post("/sign-in", data={"token": TOKEN, "name": name}, headers=OURS)
+        self._browser.post("/sign-in", data={"token": token, "name": name}, headers=OURS)
         self._routes = app.url_map.bind("localhost")
 
     def open(self, address: str) -> Document:
         expire_all(self.app)
-        return _read(self._browser.get(address.partition("#")[0], follow_redirects=True))
+        return self._read(self._browser.get(address.partition("#")[0], follow_redirects=True))
 
     def send(self, form: Form, typed: Typed) -> Document:
         fields = MultiDict(form.fields)
         for name, values in typed.items():
             fields.setlist(name, values)
-        return _read(self._browser.post(form.action, data=fields, headers=OURS, follow_redirects=True))
+        return self._read(self._browser.post(form.action, data=fields, headers=OURS, follow_redirects=True))
 
     def endpoint(self, form: Form) -> str:
         return str(self._routes.match(urlsplit(form.action).path, "POST")[0])
@@ -60,7 +61,7 @@ class Person:
         waiting = ["/"]
         while waiting:
             if (address := waiting.pop()) not in pages:
-                page = pages[address] = _read(self._browser.get(address, follow_redirects=True))
+                page = pages[address] = self._read(self._browser.get(address, follow_redirects=True))
                 # The page Time zone links to itself with an ever longer way back.
                 waiting += [link for link in page.links if "next=" not in link]
         return pages
@@ -106,7 +107,7 @@ class Person:
         name = self.random.choice(sorted(typos))
         return {**typed, name: [typos[name]]}
 
-
-def _read(answer: TestResponse) -> Document:
-    assert answer.status_code < 500, f"{answer.request.full_path} answers {answer.status_code}"
-    return Document(answer.request.full_path, answer.text, answer.status_code)
+    def _read(self, answer: TestResponse) -> Document:
+        is_fine = answer.status_code < 500 or (self.expects_outage and answer.status_code == 503)
+        assert is_fine, f"{answer.request.full_path} answers {answer.status_code}"
+        return Document(answer.request.full_path, answer.text, answer.status_code)

@@ -30,7 +30,10 @@ from tests.webui.random_operator.world import ANN, World
 pytestmark = [pytest.mark.slow, pytest.mark.seeded]
 
 # One of these fits each field of a job.
-GUESSES = ("03:00", "3", "10m", "https://example.org/", "2199-01-01T00:00", '["a"]', '{"queue": "mail"}')
+GUESSES = (
+    *("03:00", "3", "10m", "https://example.org/", "2199-01-01T00:00", '["a"]', '{"queue": "mail"}'),
+    '{"otherwise": "next"}',
+)
 
 
 @pytest.fixture
@@ -62,9 +65,23 @@ def test_a_stale_form_never_writes(app: Flask, world: World, ada: Person, mistak
         if ada.endpoint(seen) not in raced and (tabs := open_twice(ada, bob, address, seen, seen)):
             raced |= {ada.endpoint(seen)} if race(world, *tabs, mistake) else set()
     assert raced == set(endpoints), "teach crawler.py how to fill in these forms"
-    # This one is the second step of a form that has several buttons.
+    # This one is the second step of a form that has several buttons: see the next test.
     unseen = {name for name in changing - raced - OWN_BROWSER if not name.startswith("api.")}
     assert unseen <= {"maintenance.start"}, "let bad_night.py furnish what these forms need"
+
+
+@pytest.mark.parametrize("act", ["pause", "resume", "start"])
+def test_the_second_step_of_a_bulk_form_writes_once(world: World, ada: Person, act: str) -> None:
+    job = world.paused_job() if act == "resume" else world.add_job()
+    (ticks,) = ada.forms(ada.open("/schedules/"))
+    preview = ada.send(ticks, {"job": [observe.job_id(job)], "act": [act]})
+    tab = OpenForm.on(ada, preview, ada.forms(preview)[0])
+    before = Snapshot.of(world)
+    tab.send()
+    assert before.written()
+    after = Snapshot.of(world)
+    tab.send()
+    assert not after.written()
 
 
 def test_a_form_never_overwrites_what_another_form_of_its_page_has_written(

@@ -9,6 +9,7 @@ from msgspec.structs import asdict, replace
 from jobguard import Client, schedules
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.operate.audited import Actor
+from jobguard.runs.after import awaiting
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
@@ -90,6 +91,16 @@ class World:
             self.paused.add(job := self.any_job())
             schedules.pause(self.client, job, actor=ANN)
         return self.random.choice(sorted(self.paused))
+
+    def backfilled_job(self) -> str:
+        job = self.add_job()
+        schedules.backfill(self.client, job, NOW - timedelta(days=360), NOW, count=1, actor=ANN)
+        return job
+
+    def follower(self) -> Occurrence:
+        run = self.plan()
+        put(self.client, self.keys.open(run.occurrence), awaiting(run, {self.text(): NOW}, NOW))
+        return run.occurrence
 
     def held_lock(self) -> str:
         name, most = self.text(), self.random.choice((1, 2))

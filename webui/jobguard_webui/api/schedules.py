@@ -114,6 +114,24 @@ class Backfill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     count: int
     reason: str = ""
     no_after: NoAfter = False
+    identity: Annotated[
+        str | None, msgspec.Meta(description="Start nothing unless the preview still has this identity.")
+    ] = None
+
+
+class CancelBackfill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The reason, and when the backfill was started. That time is needed only if the job has several."""
+
+    reason: Why
+    started: Moment | None = None
+
+
+class CancelledBackfill(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of runs that were stopped."""
+
+    job: str
+    stopped: int
+    warnings: list[str] = []
 
 
 class Backfilled(msgspec.Struct, frozen=True, kw_only=True):
@@ -202,10 +220,26 @@ def plan_backfill(id: Id, asked: Backfill) -> Backfilled:
     job = observe.job_of(id)
     window = (utc(asked.start), utc(asked.end))
     outcome = actions.backfill(
-        store().client, job, *window, count=asked.count, actor=by_api(asked.reason), no_after=asked.no_after
+        store().client,
+        job,
+        *window,
+        count=asked.count,
+        actor=by_api(asked.reason),
+        no_after=asked.no_after,
+        identity=asked.identity,
     )
     planned = [run.nominal for run in outcome.result]
     return Backfilled(job=job, planned=planned, warnings=texts(outcome.warnings))
+
+
+@bp.post("/schedules/<id>/backfills/cancel")
+@operation()
+def cancel_backfill(id: Id, asked: CancelBackfill) -> CancelledBackfill:
+    """Stop all runs of a backfill that have not started."""
+    job = observe.job_of(id)
+    started = asked.started and utc(asked.started)
+    outcome = actions.cancel_backfill(store().client, job, started, actor=by_api(asked.reason))
+    return CancelledBackfill(job=job, stopped=outcome.result, warnings=texts(outcome.warnings))
 
 
 @bp.get("/schedules/<id>/fires")

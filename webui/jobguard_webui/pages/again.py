@@ -2,12 +2,13 @@
 
 from flask import Blueprint, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
+from msgspec.structs import replace
 
 from jobguard import observe
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.wording import checks_after_loss
 from jobguard.operate import warnings
-from jobguard.operate.manual_runs import AT_ONCE, CannotResume, resumable, run_again
+from jobguard.operate.manual_runs import AT_ONCE, CannotResume, end_of_chain, resumable, run_again
 from jobguard.runs.records.run import Verdict
 from jobguard_webui.auth import by_form
 from jobguard_webui.notices import warn
@@ -31,6 +32,7 @@ def preview() -> ResponseReturnValue:
 
 
 def _page(job: str, concern: object, jobs: list[JobHealth], left: int = 0) -> str:
+    jobs = [replace(job, run_id=read(end_of_chain, job.run_id)) if job.run_id else job for job in jobs]
     resumes = read(resumable, [job.run_id for job in jobs])
     return render_template(
         "again.html", job=job, concern=concern, jobs=jobs, left=left, resumes=resumes, checks=_checks(jobs)

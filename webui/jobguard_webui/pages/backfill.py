@@ -1,18 +1,20 @@
-"""The page that runs a job for a past window. It first counts the runs."""
+"""The page that runs a job for a past window. It first counts the runs, and can cancel them later."""
 
 from datetime import datetime, timedelta
 
 from flask import Blueprint, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 from werkzeug.datastructures import MultiDict
+from werkzeug.exceptions import BadRequest
 
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.time_zones import zone_name
 from jobguard.operate import actions
+from jobguard.runs.keys import moment
 from jobguard_webui.auth import by_form
-from jobguard_webui.formats import field, viewer_zone
-from jobguard_webui.hidden_fields import SENT_BEFORE, hidden_number, is_sent_first
+from jobguard_webui.formats import field, local_stamps, viewer_zone
+from jobguard_webui.hidden_fields import SENT_BEFORE, hidden_number, is_sent_first, seen_digest
 from jobguard_webui.notices import warn
 from jobguard_webui.reading import read, store
 from jobguard_webui.schedule_form import WrongField, read_moment, read_zone
@@ -40,11 +42,30 @@ def start(id: str) -> ResponseReturnValue:
         window = _window(form)
         if not is_sent_first():
             return _page(id, form, refused=SENT_BEFORE)
-        outcome = actions.backfill(store().client, job, *window, count=count, actor=by_form())
+        outcome = actions.backfill(
+            store().client, job, *window, count=count, identity=seen_digest(), actor=by_form()
+        )
     except (schedules.NotConfirmed, ConfigurationError) as error:
         return _page(id, form, refused=str(error))
     flash(f"{_runs(len(outcome.result))} of {job} will start.", "good")
     warn(outcome.warnings)
+    return redirect(url_for("schedules.show", id=id), code=303)
+
+
+@bp.post("/<id>/backfill/cancel")
+def cancel(id: str) -> ResponseReturnValue:
+    job = observe.job_of(id)
+    try:
+        started = moment(request.form.get("started", ""))
+    except ValueError:
+        raise BadRequest("the form does not say which backfill to cancel") from None
+    try:
+        outcome = actions.cancel_backfill(store().client, job, started, actor=by_form())
+    except (observe.NotFound, ConfigurationError) as error:
+        flash(f"Nothing was cancelled: {local_stamps(str(error))}.", "warn")
+    else:
+        flash(f"The backfill is cancelled. {_runs(outcome.result)} of {job} will not start.", "good")
+        warn(outcome.warnings)
     return redirect(url_for("schedules.show", id=id), code=303)
 
 

@@ -59,7 +59,9 @@ def pause() -> ResponseReturnValue:
     seen = seen_revision(request.form)
 
     def pause_one(job: str) -> Iterable[ActionWarning]:
-        return actions.pause(store().client, job, actor=who, until=until, revision=seen).warnings
+        return actions.pause(
+            store().client, job, actor=who, until=until, revision=seen, keeps_resume=True
+        ).warnings
 
     try:
         if "job" not in form:
@@ -112,7 +114,7 @@ def _each(act: Callable[[str], Iterable[ActionWarning]]) -> int:
         flash(f"{_jobs(gone)} no longer there.", "warn")
     if newer:
         keep = "One job keeps" if newer == 1 else f"{newer} jobs keep"
-        flash(f"{keep} a newer pause, which this page had not shown.", "warn")
+        flash(f"{keep} a newer pause or resume, which this page had not shown.", "warn")
     return done
 
 

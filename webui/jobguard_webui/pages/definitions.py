@@ -17,6 +17,7 @@ from jobguard.jobs.times import At, Cron, Every, Times, times_of
 from jobguard.observe.differences import DST, OVERLAP, FieldChange, differences
 from jobguard.observe.facts.schedules import defined, fires_of
 from jobguard.operate import actions, warnings
+from jobguard.operate.backfills import open_backfills
 from jobguard.operate.edits import carry_out
 from jobguard.operate.revert import WantedDefinition, revert
 from jobguard.operate.schedules import (
@@ -25,6 +26,7 @@ from jobguard.operate.schedules import (
     preview_add,
     preview_change,
     record_at,
+    unmasked,
     with_masks,
 )
 from jobguard.operate.warnings import ActionWarning
@@ -102,7 +104,11 @@ def ask_to_remove(id: str) -> ResponseReturnValue:
     plan = read(observe.schedule, observe.job_of(id))
     if plan.source not in (RUN_TIME, HOSTS):
         return render_template("schedules/of_code.html", plan=plan)
-    return render_template("schedules/remove.html", plan=plan)
+    return _ask_to_remove(plan)
+
+
+def _ask_to_remove(plan: observe.Schedule) -> str:
+    return render_template("schedules/remove.html", plan=plan, backfills=read(open_backfills, plan.job))
 
 
 @bp.post("/<id>/remove")
@@ -115,7 +121,7 @@ def remove(id: str) -> ResponseReturnValue:
     try:
         outcome = actions.remove(client, job, actor=by_form(), revision=revision)
     except schedules.ScheduleChanged as changed:
-        return render_template("schedules/remove.html", plan=changed.now), 412
+        return _ask_to_remove(changed.now), 412
     warn(outcome.warnings)
     if plan.source == HOSTS:
         flash(f"{job} is removed, until a host starts it again.", "good")
@@ -219,16 +225,23 @@ def _revision(plan: observe.Schedule | None, form: Form) -> int | None:
 
 
 def _wanted(plan: observe.Schedule | None, form: Form) -> tuple[str, WantedDefinition]:
-    client = store().client
     job = plan.job if plan else form.get("job", "")
     if "back" in form:
-        revision = hidden_number(form, "back")
-        if plan:
-            return job, revert(client, job, revision)
-        return job, WantedDefinition(definition_at(client, job, revision))
+        return job, _earlier(plan, job, hidden_number(form, "back"))
     if not (job := job.strip()):
         raise WrongField("job", "a job needs a name")
-    return job, WantedDefinition(read_definition(form))
+    typed = read_definition(form)
+    if "edited_from" in form:
+        # The masks in the form stand for the secrets of the definition that was to be brought back.
+        source = _earlier(plan, form.get("edited_job", job), hidden_number(form, "edited_from"))
+        typed = unmasked(typed, source.definition)
+    return job, WantedDefinition(typed)
+
+
+def _earlier(plan: observe.Schedule | None, job: str, revision: int) -> WantedDefinition:
+    """Return what a revert would bring back, or for a removed job, what it was."""
+    client = store().client
+    return revert(client, job, revision) if plan else WantedDefinition(definition_at(client, job, revision))
 
 
 def _changed_since(plan: observe.Schedule | None, form: Form) -> list[FieldChange]:
@@ -246,8 +259,8 @@ def _form(plan: observe.Schedule | None, form: Form, *, wrong: JobguardError | N
     theirs = _changed_since(plan, form)
     if "back" in form:
         job, wanted = _wanted(plan, form)
-        kept = [("job", job), ("reason", form.get("reason", ""))]
-        form = MultiDict([*kept, *fields_of(with_masks(wanted.definition)).items(multi=True)])
+        kept = {"job": job, "reason": form.get("reason", ""), "edited_job": job, "edited_from": form["back"]}
+        form = MultiDict([*kept.items(), *fields_of(with_masks(wanted.definition)).items(multi=True)])
     return render_template(
         "schedules/form.html",
         plan=plan,

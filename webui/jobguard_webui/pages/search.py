@@ -21,7 +21,7 @@ def show() -> ResponseReturnValue:
     text = request.args.get("q", "").strip()
     if not text:
         return render_template("search.html", text="", found={})
-    if run_id := read(run_with_task_id, text):
+    if run_id := read(run_with_task_id, text.rpartition("[")[2].removesuffix("]")):
         return redirect(url_for("runs.show", id=run_id))
     view = read(first_page)
     tasks = read(jobs_with_task, text)

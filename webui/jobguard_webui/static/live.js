@@ -100,8 +100,9 @@ function swap(fresh) {
     if (next && next.outerHTML !== part.outerHTML && !left.has(part)) replace(part, document.adoptNode(next));
   }
   // Forms keep what was typed in them. They only learn whether the store can take them now.
-  for (const fields of document.querySelectorAll("fieldset[id]")) {
-    const next = fresh.getElementById(fields.id);
+  for (const fields of document.querySelectorAll("fieldset[id], form[method=post] fieldset.fields")) {
+    const action = CSS.escape(fields.form?.getAttribute("action") ?? "");
+    const next = fields.id ? fresh.getElementById(fields.id) : fresh.querySelector(`form[action="${action}"] fieldset.fields`);
     if (next) fields.disabled = next.disabled && !fields.matches(":focus-within");
   }
 }
