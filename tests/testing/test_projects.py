@@ -188,8 +188,10 @@ def test_the_first_isolation_may_begin_in_frozen_time(tmp_path: Path) -> None:
 
 
 def test_without_the_option_pytest_loads_nothing_else_of_jobguard(tmp_path: Path) -> None:
-    ours = "[name for name in sys.modules if name.startswith('jobguard.')]"
-    write(tmp_path, test_it=f"import sys\ndef test_it(): assert {ours} == ['jobguard._pytest_plugin']")
+    """Every import of the package loads `inheritance`, so that a pool's children find their store."""
+    ours = "sorted(name for name in sys.modules if name.startswith('jobguard.'))"
+    loaded = ["jobguard._pytest_plugin", "jobguard.system", "jobguard.system.inheritance"]
+    write(tmp_path, test_it=f"import sys\ndef test_it(): assert {ours} == {loaded}")
     assert "1 passed" in run(tmp_path, "pytest")
 
 
