@@ -19,6 +19,7 @@ from celery import Celery, _state
 from sqlalchemy import create_engine, text
 
 import jobguard
+from jobguard import schedules
 from jobguard.celery.commands import jobguard as of_an_app
 from jobguard.cli import main
 from jobguard.fencing.sqlalchemy import create_guards, fence
@@ -156,6 +157,8 @@ def test_what_the_pages_show_in_python_runs(
         "open_pool": lambda address: SimpleNamespace(close=lambda: None),
         "send": lambda user, news_since: None,
     }
+    billing = schedules.Definition(task="shop.bill", cron="0 2 * * *")  # whose runs a page lists
+    schedules.add(jobguard.client(), "billing", billing, actor=schedules.Actor(by="ann", via="test"))
     written: list[int] = []
     reports: list[object] = []
     chosen = {}
