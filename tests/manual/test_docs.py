@@ -23,7 +23,8 @@ from tests.manual.links import anchors, check_links
 from tests.release import measured_version
 
 DOCS = ROOT / "docs"
-PAGES = [*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/*.md"), ROOT / "tests/README.md"]
+READMES = [ROOT / "store/README.md", ROOT / "tests/README.md"]
+PAGES = [*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/*.md"), *READMES]
 
 
 def rows(page: str, column: int = 1) -> set[str]:
