@@ -284,9 +284,10 @@ def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> No
 @REASON
 def resume(call: Invocation, job: str, reason: str) -> None:
     """Resume a paused job with its next planned time, and list the runs that the pause has skipped."""
-    operations.resume(call.client, job, actor=by_cli(reason))
+    outcome = actions.resume(call.client, job, actor=by_cli(reason))
     resumed = resumed_schedule(call.client, job)
     call.answer(resumed, f"{job} is planned again.")
+    warn(outcome.warnings)
     for line in _about_skipped(resumed.skipped) if resumed.skipped and call.output != "json" else ():
         click.echo(line, err=True)
 

@@ -44,6 +44,12 @@ def pause(
     return Outcome(None, [*warnings.of_pause(client, before)])
 
 
+def resume(client: Client, job: str, *, actor: Actor, revision: int | None = None) -> Outcome[None]:
+    was_paused = observe.schedule(client, job).paused
+    controls.resume(client, job, actor=actor, revision=revision)
+    return Outcome(None, [] if was_paused else [ActionWarning(f"{job} was not paused.")])
+
+
 def remove(client: Client, job: str, *, actor: Actor, revision: int | None = None) -> Outcome[Definition]:
     removed = schedules.remove(client, job, actor=actor, revision=revision)
     return Outcome(removed, [*warnings.of_open_runs(client, job)])

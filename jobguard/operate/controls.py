@@ -94,6 +94,10 @@ def _write_control(
         if newer and (now := read_schedule(client, job)).paused:
             raise PauseChanged(now)
         new = change(before.record if before else Control())
+        if new == (before.record if before else Control()) and not new.paused:
+            # There is no pause to end. This raises NotFound if the job's name is misspelt.
+            read_schedule(client, job)
+            return new
         text = encode(before.record).decode() if before else ""
         audit = actor.audit(action, f"schedule {job}", before=text, after=encode(new).decode())
         # Hosts that start a job themselves heed its pause, too.

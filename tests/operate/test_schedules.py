@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from jobguard import Client, schedules
+from jobguard import Client, observe, schedules
 from jobguard.inputs.masking import MASK
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
@@ -248,3 +248,14 @@ def test_a_schedule_has_an_end_date(api: FlaskClient) -> None:
     for until, why in (("2199-01-01T00:00:00", "needs an offset"), ("2001-01-01T00:00:00Z", "in the past")):
         answer = api.put(made.headers["Location"], json={**NIGHTLY, "until": until}, headers=match(made))
         assert (answer.status_code, why in answer.json["detail"]) == (400, True)
+
+
+def test_resuming_a_job_that_is_not_paused_warns_and_writes_nothing(client: Client, api: FlaskClient) -> None:
+    assert (
+        api.post("/api/v1/schedules", json={"job": "idle", "task": "t", "cron": "0 2 * * *"}).status_code
+        == 201
+    )
+    before = observe.audit(client).items
+    answer = api.post(f"/api/v1/schedules/{observe.job_id('idle')}/resume")
+    assert answer.json["warnings"] == ["idle was not paused."]
+    assert observe.audit(client).items == before

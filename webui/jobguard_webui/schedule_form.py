@@ -309,4 +309,4 @@ def end_of_pause(form: Mapping[str, str]) -> datetime | None:
 
 
 def in_words(until: datetime | None) -> str:
-    return f"until {wall(here(until))}" if until else "until you resume it"
+    return f"until {wall(here(until))}" if until else "until resumed"

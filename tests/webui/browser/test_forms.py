@@ -74,7 +74,7 @@ def test_a_pause_works_by_keyboard_alone(client: Client, tab: Page) -> None:
     for _ in range(3):  # to the third button
         tab.keyboard.press("Tab")
     tab.keyboard.press("Enter")
-    expect(tab.get_by_text("digest is paused until you resume it")).to_be_visible()
+    expect(tab.get_by_text("digest is paused until resumed")).to_be_visible()
     assert observe.schedule(client, "digest").paused_until is None
 
 

@@ -198,7 +198,7 @@ def pause_everything_and_resume(operator: Operator, client: Client) -> int:
     operator.press(operator.link("Pause many"))
     operator.write("Reason", "new database")
     operator.press(operator.button("Until resumed"))
-    operator.sees("5 jobs are paused until you resume it")
+    operator.sees("5 jobs are paused until resumed")
     assert len(observe.schedules(client, paused=True).items) == 5
     operator.press(operator.button("Resume these 5"))
     operator.sees("5 jobs are resumed")

@@ -107,7 +107,7 @@ def test_a_job_that_is_gone_meanwhile_is_left_out(client: Client, pages: FlaskCl
     answer = pages.post(
         "/maintenance/pause", data={"job": ids, "reason": "x", "end": "resumed"}, headers=OURS
     )
-    assert "One job is paused until you resume it" in pages.get(answer.headers["Location"]).text
+    assert "One job is paused until resumed" in pages.get(answer.headers["Location"]).text
 
 
 def test_jobs_that_were_ticked_on_schedules_are_started_once(client: Client, pages: FlaskClient) -> None:

@@ -124,11 +124,9 @@ def test_a_job_is_paused_and_resumed(client: Client, pages: FlaskClient) -> None
         assert pages.post(f"{path_of('poll')}/resume", data={}, headers=OURS).status_code == 303
         assert not observe.schedule(client, "poll").paused
     told = [(each.action, each.by, each.via, each.reason) for each in audits(client)]
-    assert (
-        told
-        == [("pause", "ada (shared token)", "web", "mail moves")] * 2
-        + [("resume", "ada (shared token)", "web", "")] * 2
-    )
+    assert told == [("pause", "ada (shared token)", "web", "mail moves")] * 2 + [
+        ("resume", "ada (shared token)", "web", "")
+    ]
 
 
 def revision_on(page: str) -> str:

@@ -273,8 +273,9 @@ def resume(id: Id, why: Reason, revision: SeenRevision = None) -> observe.Schedu
     With `If-Match`, this does not end a pause that is newer than the schedule you saw.
     """
     job = observe.job_of(id)
-    schedules.resume(store().client, job, actor=by_api(why.reason), revision=revision)
-    return resumed_schedule(store().client, job)
+    outcome = actions.resume(store().client, job, actor=by_api(why.reason), revision=revision)
+    resumed = resumed_schedule(store().client, job)
+    return msgspec.structs.replace(resumed, warnings=texts(outcome.warnings)) if outcome.warnings else resumed
 
 
 @bp.post("/schedules/<id>/trigger")

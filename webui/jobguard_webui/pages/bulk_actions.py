@@ -81,8 +81,7 @@ def resume() -> ResponseReturnValue:
     seen = seen_revision(request.form)
 
     def resume_one(job: str) -> Iterable[ActionWarning]:
-        schedules.resume(store().client, job, actor=who, revision=seen)
-        return ()
+        return actions.resume(store().client, job, actor=who, revision=seen).warnings
 
     if done := _each(resume_one):
         flash(f"{_jobs(done)} resumed.", "good")
