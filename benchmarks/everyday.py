@@ -55,6 +55,7 @@ import time
 from jobguard import client, schedules
 from jobguard.operate.await_run import wait_for
 actor = schedules.Actor(by="benchmark", via="", reason="")
+client().get("connect first")
 began = time.monotonic()
 wait_for(client(), schedules.trigger(client(), "export", actor=actor))
 print(time.monotonic() - began)
