@@ -175,7 +175,7 @@ CASES = {
     "rate": rate,
 }
 # Only on Redis do calls wait in the workers' lines.
-WITHOUT_LINES = ("busy", "behind", "rate")
+WITHOUT_LINES = ("busy", "rate")
 
 
 def main() -> None:
