@@ -178,6 +178,11 @@ class Lines[M]:
             heads = [*line.waiting_runs, *(call for *_, call in line.calls[:1])]
             yield line.name, len(line.calls) + len(line.waiting_runs), min(call.since for call in heads)
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the store has said that a line must wait for its limit."""
+        return bool(self._read_at)
+
     # --- the store ---
 
     def next_round(self, now: float, lease: int, size: int) -> Round[M] | None:

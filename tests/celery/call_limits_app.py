@@ -228,3 +228,8 @@ def rated(number: int, gate: str | None = None) -> int:
 @app.task(name="rated_too", acks_late=True, jobguard=RATE)
 def rated_too(number: int, gate: str | None = None) -> int:
     return numbered(number, gate)
+
+
+@app.task(name="by_number", jobguard={"limit": ["number"], "at_most": 1})
+def by_number(number: int, gate: str | None = None) -> int:
+    return numbered(number, gate)

@@ -77,7 +77,6 @@ class HeldMessages:
         if not self.renew([held]):
             return None
         self._counted[held] = None
-        self._make_room()
         return held
 
     def renew(self, messages: Sequence[Held]) -> list[Held]:
@@ -120,9 +119,9 @@ class HeldMessages:
         if held in self._uncounted:
             self._uncounted.remove(held)
             self._uncounted_bytes -= held.size
-        self._make_room()
 
-    def _make_room(self) -> None:
+    def make_room(self) -> None:
+        """Take the held messages out of the prefetch count, so that the broker sends the next ones."""
         while self._counted and len(self._uncounted) < CALLS_MAX and self._uncounted_bytes < BYTES_MAX:
             held = next(iter(self._counted))
             del self._counted[held]

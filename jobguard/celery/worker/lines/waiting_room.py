@@ -175,6 +175,10 @@ class WaitingRoom:
             while start := self._lines.next_start(time.monotonic(), self._size):
                 self._start(*start)
             self._ask_store()
+            # Calls that wait only for this worker's pool stay counted, or it would take other workers' share.
+            wait_for_limit = self._lines.is_blocked or not self._is_asking
+            if wait_for_limit and len(worker_state.reserved_requests) < self._size:
+                self._messages.make_room()
         finally:
             self._is_advancing = False
             self._plan_waking()

@@ -31,6 +31,7 @@ def receive(channel: Any, *, body: str | None = "call", age_s: float = 0.0) -> A
 def hold(messages: HeldMessages, **how: Any) -> Held:
     held = messages.hold(receive(messages.channel, **how))
     assert held
+    messages.make_room()
     return held
 
 
@@ -73,6 +74,7 @@ def test_beyond_its_bounds_a_worker_leaves_the_calls_in_the_broker(
     hold(messages, body="123456")
     assert not channel.qos.can_consume()
     messages.give_to_celery(first)
+    messages.make_room()
     assert not channel.qos.can_consume()
     first.request.message.ack()
     assert channel.qos.can_consume()

@@ -73,6 +73,18 @@ def test_a_shutdown_hands_the_waiting_calls_back_while_a_body_still_runs(bench: 
     assert started(bench) == list(range(30))
 
 
+def test_calls_that_wait_only_for_the_pool_stay_in_the_broker_for_other_workers(bench: Bench) -> None:
+    gate = bench.gate("first")
+    send(bench, range(100), gate, task="by_number")
+    for workers in (1, 2):
+        start(bench)
+        until(lambda: len(started(bench)) == 3 * workers, "each process has a call")  # noqa: B023
+    with redis.Redis.from_url(bench.broker) as broker:
+        assert broker.llen("celery") >= 50
+    gate.touch()
+    until(lambda: len(started(bench)) == 100, "all calls have started")
+
+
 def test_calls_wait_beyond_the_visibility_timeout_and_through_a_pause(bench: Bench) -> None:
     paused, gate = start(bench, TEST_VISIBILITY="4", TEST_TTL="60"), bench.gate("first")
     send(bench, range(10), gate)
