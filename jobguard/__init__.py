@@ -134,12 +134,8 @@ if not TYPE_CHECKING:
     __getattr__ = _load
 
 
-def _store_for_child() -> object:
-    return import_module("jobguard.settings").store_for_child()
-
-
 # A program may start its pool before it uses any name, or may take its locks only in the pool.
-_inheritance.pass_on(_store_for_child)
+_inheritance.pass_on("jobguard.settings", "store_for_child")
 
 
 def __dir__() -> list[str]:

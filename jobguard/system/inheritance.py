@@ -7,7 +7,7 @@ the Celery app that names the store, and would take its locks in another namespa
 its function. Unlike an environment variable, that reaches no other program, so it may have a password.
 """
 
-from collections.abc import Callable
+from importlib import import_module
 from multiprocessing import current_process
 from typing import Any
 
@@ -15,21 +15,25 @@ received: Any = None
 """What the parent has passed on to this process, if anything."""
 
 
-def pass_on(read: Callable[[], object]) -> None:
-    """Have `read` called whenever a child starts. It must be a module's function, and must not raise."""
-    current_process()._config["jobguard"] = _Bequest(read)  # type: ignore[attr-defined]
+def pass_on(module: str, function: str) -> None:
+    """Have that function called whenever a child starts. It must not raise."""
+    current_process()._config["jobguard"] = _Bequest(module, function)  # type: ignore[attr-defined]
 
 
 class _Bequest:
-    def __init__(self, read: Callable[[], object]) -> None:
-        self.read = read
+    """Keeps names, because a test may have removed our modules from `sys.modules` before a child starts."""
+
+    def __init__(self, module: str, function: str) -> None:
+        self.names = module, function
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _receive, (self.read(), self.read)
+        module, function = self.names
+        value = getattr(import_module(module), function)()
+        return import_module(__name__)._receive, (value, *self.names)
 
 
-def _receive(value: object, read: Callable[[], object]) -> _Bequest:
+def _receive(value: object, module: str, function: str) -> _Bequest:
     global received
     received = value
     # The child's own children inherit, too.
-    return _Bequest(read)
+    return _Bequest(module, function)

@@ -127,3 +127,16 @@ def test_a_lock_of_the_main_module_stays_and_does_not_raise(program: Program, cl
 def test_wrong_settings_keep_no_child_from_starting(program: Program) -> None:
     main = "import os\nproj.app.conf.jobguard_timeout = 'soon'\nprint(reports.in_child(os.getpid) > 0)"
     assert program(main) == "True"
+
+
+def test_a_child_starts_after_a_test_has_restored_sys_modules(program: Program) -> None:
+    """`mock.patch.dict(sys.modules)` removes the modules that were imported within it."""
+    main = """
+        import multiprocessing, sys
+        for name in [name for name in sys.modules if name.startswith("jobguard")]:
+            del sys.modules[name]
+        child = multiprocessing.Process(target=print, args=("child ran",))
+        child.start()
+        child.join()
+    """
+    assert program(main) == "child ran"
