@@ -56,8 +56,7 @@ class Promises:
                 self._unanswered_at = time.monotonic()
         if self._are_needed():
             self._pings.ask(self._keep_promising)
-        # A worker may stop its bodies seven seconds into an outage, and its reply may take three of them.
-        return self._ttl / 15
+        return self._ttl / 10
 
     def stay_ready(self) -> None:
         """Keep the link in use. A standby sends nothing else on it, and its first promise must be quick.
