@@ -19,7 +19,11 @@ BUGS = dict(
         _bug("repeat_of_an_earlier_day", "true_recovery", _SPEAKS, "work > before", "True"),
         _bug("repeat_after_a_failed_trigger", "quiet_if_done", _SPEAKS, "present or last.", "last."),
         _bug(
-            "backfill_with_queue_one", "due_work_starts", _ADMIT, "ahead.has_place_for_queue_one()", "False"
+            "backfill_with_queue_one",
+            "due_work_starts",
+            _ADMIT,
+            "run if ahead.has_place_for_queue_one()",
+            "run if False",
         ),
         _bug("backlog_on_a_busy_queue", "in_order", _BEHIND, "if not ahead.is_backlog or", "if True or"),
         _bug(
