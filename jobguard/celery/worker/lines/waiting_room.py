@@ -38,6 +38,8 @@ logger = get_logger(__name__)
 
 _TICK_S = 0.5
 _SWEEP_S = 5.0
+# A worker that has just started has no lease yet, which is no outage.
+_OUTAGE_AFTER_S = 5.0
 # A call that has waited for less is not shown to operators.
 _SHOWN_AFTER_S = 1.0
 # A scheduled run goes to the pool this long before its deadline, to get a verdict that names the limit.
@@ -68,6 +70,7 @@ class WaitingRoom:
         self._in_pool: dict[Ticket[Held], tuple[Any, float]] = {}
         self._is_used = False
         self._is_asking = False
+        self._unanswered_since = math.inf
         self._is_advancing = False
         self._timer: Any = None
         self._wakes_at = math.inf
@@ -175,13 +178,21 @@ class WaitingRoom:
             while start := self._lines.next_start(time.monotonic(), self._size):
                 self._start(*start)
             self._ask_store()
-            # Calls that wait only for this worker's pool stay counted, or it would take other workers' share.
-            wait_for_limit = self._lines.is_blocked or not self._is_asking
-            if wait_for_limit and len(worker_state.reserved_requests) < self._size:
-                self._messages.make_room()
+            self._fetch_more()
         finally:
             self._is_advancing = False
             self._plan_waking()
+
+    def _fetch_more(self) -> None:
+        """Let the broker send more while a pool process is idle, because of a limit or a store outage.
+
+        Calls that wait only for this worker's pool stay counted, or it would take the other workers' share.
+        """
+        if not self._waiting or len(worker_state.reserved_requests) >= self._size:
+            return
+        self._unanswered_since = min(self._unanswered_since, time.monotonic())
+        if self._lines.is_blocked or time.monotonic() > self._unanswered_since + _OUTAGE_AFTER_S:
+            self._messages.make_room()
 
     def _ask_store(self) -> None:
         if self._is_asking:
@@ -192,6 +203,8 @@ class WaitingRoom:
 
     def _learn(self, sent: Round[Held], rooms: Sequence[Room] | None) -> None:
         self._is_asking = False
+        if rooms is not None:
+            self._unanswered_since = math.inf
         self._lines.learn(sent, rooms, time.monotonic())
         self._advance()
 
