@@ -150,6 +150,9 @@ def as_shown_today(kind: str, item: dict[str, Any]) -> dict[str, Any]:
     """Up to 1.4.0, the default of `on_lost` was shown as "fail". The changelog has the upgrade step."""
     if kind == "schedules" and item["policy"].get("on_lost") == "fail" and not item.get("fail_chosen"):
         return item | {"policy": item["policy"] | {"on_lost": None}}
+    # A value's refusals now come from its readers' reports, so they include some that 1.4.0 did not show.
+    if kind == "config" and not item.get("refused_by"):
+        return {name: value for name, value in item.items() if name != "refused_by"}
     return item
 
 

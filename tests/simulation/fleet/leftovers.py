@@ -21,7 +21,7 @@ _OF_A_LEASE = (
     *("other-beats", "arrivals", "locks", "completed"),
 )
 _STAGING = Keys(STAGING).prefix()
-THREADS_MAX = 15  # of a leading beat
+THREADS_MAX = 16  # of a leading beat, with its four watches
 _ASKING = Counter(("jobguard-namespace-owner", "jobguard-workers"))  # one more of each, until workers answer
 _WRITERS = Counter(("jobguard-log", "jobguard-disk"))  # one of each, for writes that may block
 FILES_MAX = 4
