@@ -88,7 +88,7 @@ _REGRESSIONS = [
             "jobguard.celery.worker.boot",
             "KeepLease.stop",
             r"""
--        if not unstarted or not worker_state.active_requests:
+-        if not (room and room.has_messages) and not (unstarted and worker_state.active_requests):
 +        if True:
 """,
         ),

@@ -59,7 +59,8 @@ def started(scene: Scene) -> list[datetime]:
 
 def test_resume_names_the_runs_of_this_pause_and_its_commands_start_them(scene: Scene) -> None:
     ended(scene.client, skipped(3), replace(skipped(2), count=2, until=last_due() - HOUR), skipped(0))
-    cost, last, every = scene.paste("jobguard resume digest").stderr.splitlines()
+    warning, cost, last, every = scene.paste("jobguard resume digest").stderr.splitlines()
+    assert warning == "Warning: digest was not paused."
     assert (
         cost
         == f"Its last pause skipped 3 runs, due from {stamp(last_due() - 2 * HOUR)} to {stamp(last_due())}."
@@ -81,7 +82,7 @@ def test_runs_again_takes_a_skipped_run_unless_the_job_has_run_since(scene: Scen
 
 def test_runs_that_no_beat_has_recorded_yet_are_named_too(scene: Scene) -> None:
     scene.put(scene.keys.cursor("digest"), Cursor(nominal=last_due() - HOUR, nonce="n"))
-    cost, fix = scene.paste("jobguard resume digest").stderr.splitlines()
+    _, cost, fix = scene.paste("jobguard resume digest").stderr.splitlines()
     assert cost == f"Its last pause skipped the run due at {stamp(last_due())}."
     assert scene.paste(f"{fix.partition(': ')[2]} --confirm 1 --reason needed").exit_code == 0
     assert started(scene) == [last_due()]
