@@ -119,10 +119,21 @@ def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: No
 def test_a_restart_of_the_store_stops_no_task_with_a_lock(bench: Bench, store: Node) -> None:
     with project(bench, {}, ttl=TTL_FOR_PROMISES, export="run_alone", other="run_alone") as our:
         worker = bench.worker("-c", "2", TEST_LOCKS="1", **our.app)
-        leases = bench.keys.prefix("lock-leases")
-        until(lambda: bench.client.prefix(leases).kvs, "the worker has a lock lease")
-        bench.gate("other").touch()
-        assert bench.verdict(our.start("other")).verdict is Verdict.RAN
+
+        def leases(part: str) -> set[int]:
+            return {kv.lease for kv in bench.client.prefix(bench.keys.prefix(part)).kvs}
+
+        def uses_lock_lease() -> bool:
+            """The pool learns of that lease a moment after the store."""
+            bench.gate("other").unlink(missing_ok=True)
+            bench.started(other := our.start("other"))
+            lock_leases = leases("lock-leases") - {our.lease_of(other)}
+            is_used = bool(leases("locks") & lock_leases)
+            bench.gate("other").touch()
+            assert bench.verdict(other).verdict is Verdict.RAN
+            return is_used
+
+        until(uses_lock_lease, "a call takes its lock on the worker's lock lease")
         run = our.start("export")
         bench.started(run)
         store.kill()
