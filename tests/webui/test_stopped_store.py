@@ -13,6 +13,7 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, cli, observe, schedules
 from jobguard.etcd.endpoints import Node
+from jobguard.operate import controls
 from jobguard_webui import create_app
 from tests.harness.proxy import proxied
 from tests.harness.sample_records import ANN, NOT_SOON
@@ -96,7 +97,7 @@ def test_no_error_denies_a_change_that_was_made(
     store: Cluster, client: Client, pages: FlaskClient, api: FlaskClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The store takes the first pause, and then it dies."""
-    monkeypatch.setattr(schedules, "pause", stops_after(store, client, schedules.pause))
+    monkeypatch.setattr(controls, "pause", stops_after(store, client, controls.pause))
     answer = api.post(f"/api/v1{path_of('digest')}/pause", json={"reason": "mail moves"})
     assert (answer.status_code, answer.json["type"]) == (504, "urn:jobguard:problem:unknown-outcome")
     assert answer.json["detail"].startswith("one change was made, and then the store did not answer")

@@ -13,11 +13,13 @@ import pytest
 from flask import Flask
 
 from jobguard import Client, observe
+from jobguard.runs.after import awaiting
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.run import Open, Verdict
 from jobguard.runs.records.schedule import Deploy
 from jobguard.runs.records.subtasks import Failing
 from jobguard_webui.api.openapi import describe
+from tests.harness.config_readers import silent_reader
 from tests.harness.sample_records import NOW, done, ended, put, queue, rejected, run_of
 from tests.harness.stores import Kind
 from tests.webui.conftest import TOKEN, served
@@ -123,6 +125,10 @@ def test_a_generated_client_works_for_every_operation(
         ask("config_delete", "digest/batch", body=models.Deletion(reason="a test"), if_match=seen)
         assert len(ask("config_history", prefix="digest").parsed.items) == 2
         assert len(ask("config_roll_back", body=models.WantedRollback(key="digest")).parsed.changes) == 1
+        values = models.WantedValues.from_dict({"values": {"db/host": "db1", "db/port": 5432}})
+        assert len(ask("config_change", body=values).parsed.changes) == 2
+        silent_reader(client, "web3")
+        assert ask("config_dismiss", body=models.WantedDismissal(host="web3")).parsed.dismissed
         ask("deploy_install", body=models.WantedDeploy(version=42))
 
         new = models.NewSchedule(job="nightly", task="t", cron="30 2 * * *", args=[1, "two"], reason="a test")
@@ -158,6 +164,12 @@ def test_a_generated_client_works_for_every_operation(
             job.id,
             body=models.Backfill(start=start, end=end, count=count, reason="a test"),
         )
+        cancel = models.CancelBackfill(reason="a test")
+        assert ask("schedules_cancel_backfill", job.id, body=cancel).parsed.stopped == count
+        follower = awaiting(Open(n=1, r=0, job="report", nominal=NOW, task="t"), {"nightly": NOW}, NOW)
+        put(client, Keys(client.namespace).open(follower.occurrence), follower)
+        proceed = models.Proceed(reason="a test")
+        assert not ask("runs_proceed", observe.run_id(follower.occurrence), body=proceed).parsed.after
         paused = ask(
             "schedules_pause", job.id, body=models.Pause(reason="a test", until=NOW + timedelta(days=1))
         )
