@@ -172,7 +172,9 @@ def _began(run: Run) -> datetime:
     """Return when a run began. A rerun knows only its last start, so its planned time stands in."""
     if run.lost and run.trigger in ("schedule", "host"):
         return run.nominal_time
-    return run.started_at or run.nominal_time
+    # A repeat or a backfill that never started has not been waiting since the time of its period.
+    is_repeat = run.occurrence != run.occurrence.original
+    return run.started_at or (run.finished_at if is_repeat else None) or run.nominal_time
 
 
 def _place(lane: Lane) -> tuple[int, datetime]:

@@ -142,4 +142,5 @@ def _fate(run: Occurrence, facts: _Facts) -> str:
         return f"That job's state is {word_for(facts.jobs[run.job].state)!r}."
     if not period.verdicts:
         return "No run is recorded for that time."
-    return f"Its verdict is {str(period.verdicts[-1].verdict)!r}."
+    verdict = period.verdicts[-1].verdict
+    return "It was stopped." if verdict is Verdict.RELEASED else f"Its verdict is {str(verdict)!r}."
