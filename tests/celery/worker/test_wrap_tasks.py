@@ -461,7 +461,8 @@ def test_a_web_process_starts_nothing() -> None:
         app.finalize()
         assert task() == 1
         ours = {each for each in sys.modules if each.startswith("jobguard.")}
-        assert ours == {"jobguard.celery", "jobguard.celery.install", "jobguard.celery.install"}, ours
+        for_children = {"jobguard.system", "jobguard.system.inheritance"}
+        assert ours == {"jobguard.celery", "jobguard.celery.install", *for_children}, ours
         assert threading.enumerate() == [threading.main_thread()]
         links = [os.readlink(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd") if int(fd) > 2
                  and os.path.exists(f"/proc/self/fd/{fd}")]

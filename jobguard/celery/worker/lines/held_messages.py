@@ -61,6 +61,10 @@ class HeldMessages:
         self._uncounted_bytes = 0
         self._counted: dict[Held, None] = {}
 
+    def use(self, channel: Any) -> None:
+        """Talk to Redis on the worker's new channel."""
+        self.channel = channel
+
     @property
     def renew_after_s(self) -> float:
         return min(float(self.channel.visibility_timeout) / 4, _RENEW_MAX_S)

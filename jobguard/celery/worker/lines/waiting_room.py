@@ -96,7 +96,7 @@ class WaitingRoom:
             channel, "ack_emulation", False
         ):
             return
-        self._messages.channel = channel
+        self._messages.use(channel)
         self._errors = (*consumer.connection_errors, *consumer.channel_errors)
         self._hub = hub
         if self._is_used:
