@@ -99,7 +99,10 @@ def test_a_pause_of_an_older_release_begins_after_the_last_run_that_it_has_not_s
 @pytest.mark.slow
 def test_a_pause_in_which_no_run_was_due_has_cost_nothing(scene: Scene, pages: FlaskClient) -> None:
     ended(scene.client, skipped(4), ran(3))
-    assert scene.paste("jobguard resume digest").output == "digest is planned again.\n"
+    assert (
+        scene.paste("jobguard resume digest").output
+        == "digest is planned again.\nWarning: digest was not paused.\n"
+    )
     assert "Skipped by" not in pages.get("/maintenance/").text
 
 
