@@ -146,8 +146,8 @@ check: $(READY)
 
 docs: $(READY)
 	@$(BIN)/python -m tests.manual.reference
-	@rm -rf build/manual && mkdir -p build/manual/benchmarks build/manual/tests
-	@cp -R *.md LICENSE docs examples build/manual && cp benchmarks/RESULTS.* build/manual/benchmarks && cp tests/README.md build/manual/tests
+	@rm -rf build/manual && mkdir -p build/manual/benchmarks build/manual/tests build/manual/store
+	@cp -R *.md LICENSE docs examples build/manual && cp benchmarks/RESULTS.* build/manual/benchmarks && cp tests/README.md build/manual/tests && cp store/README.md build/manual/store
 	@$(BIN)/mkdocs build
 	@echo "The manual is in build/site. To search it, serve it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 

@@ -88,4 +88,5 @@ nav:
       - ARCHITECTURE.md
       - docs/decisions/README.md
       - tests/README.md
+      - store/README.md
       - SECURITY.md
