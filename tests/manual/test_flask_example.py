@@ -48,7 +48,9 @@ def test_its_tests_need_no_store_and_no_broker(shell: Shell) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_its_procfile_and_its_release_step(shop: Path, shell: Shell, tmp_path: Path) -> None:
+def test_its_procfile_and_its_release_step(
+    shop: Path, shell: Shell, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     def succeeds(command: str) -> str:
         code, printed = shell.run(command)
         assert code == 0
@@ -65,7 +67,8 @@ def test_its_procfile_and_its_release_step(shop: Path, shell: Shell, tmp_path: P
         browser.trust_env = False
         for (export,) in EXPORTS:
             succeeds(export.replace("shop@127.0.0.1/shop", f"app@127.0.0.1:{server.port}/app"))
-        succeeds(f"export REDIS_URL={broker.url} PORT={port} TMPDIR={tmp_path}")
+        # honcho makes a Unix socket there, whose path must be short.
+        succeeds(f"export REDIS_URL={broker.url} PORT={port} TMPDIR={tmp_path_factory.mktemp('t')}")
         succeeds(RELEASE)
         succeeds(START)
         eventually(lambda: answers(f"{site}/jobs/"), 180, "the web UI answers")
