@@ -18,7 +18,7 @@ securityContext:
 {{- end }}
 
 {{- define "jobguard.container" -}}
-image: {{ required "Set image to your build of examples/deploy/Containerfile, such as --set image=registry.example.org/jobguard:1.4.0" .Values.image | quote }}
+image: {{ required "Set image to your build of examples/deploy/Containerfile, such as --set image=registry.example.org/jobguard:1.5.0" .Values.image | quote }}
 securityContext:
   allowPrivilegeEscalation: false
   capabilities: {drop: [ALL]}
