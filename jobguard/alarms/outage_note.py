@@ -8,11 +8,10 @@ file locked while it lives, because until then it sends *Recovered* itself.
 import logging
 import os
 import socket
-import tempfile
 from pathlib import Path
 
 from jobguard.client import Client
-from jobguard.observe.health.concern import digest
+from jobguard.system import host_files
 from jobguard.system.posix import IS_POSIX
 
 if IS_POSIX:
@@ -25,7 +24,7 @@ class OutageNote:
     """The note for one store, namespace and `channel`. There are none on Windows."""
 
     def __init__(self, client: Client, channel: str) -> None:
-        about = digest(socket.gethostname(), sorted(client.urls), client.namespace, channel)
+        about = host_files.store_of_outage(socket.gethostname(), client.urls, client.namespace, channel)
         self._name = f"jobguard-outage-{about}"
         self._held: list[int] = []
 
@@ -60,6 +59,4 @@ class OutageNote:
         return os.open(self._path(), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | flags, 0o600)
 
     def _path(self) -> Path:
-        # systemd's PrivateTmp empties the temporary folder at each restart, whereas a StateDirectory stays.
-        lasting = os.environ.get("STATE_DIRECTORY", "").partition(":")[0]
-        return Path(lasting if os.access(lasting, os.W_OK) else tempfile.gettempdir(), self._name)
+        return host_files.state_folder() / self._name

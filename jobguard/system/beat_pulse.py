@@ -10,7 +10,6 @@ another one.
 
 import os
 import tempfile
-import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import Literal
 
 import msgspec
 
+from jobguard.system import host_files
 from jobguard.system.clock import boottime
 from jobguard.system.mapped_file import MappedRecord
 from jobguard.system.posix import IS_POSIX
@@ -67,12 +67,7 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True):
         return is_other_cluster and not self.has_urls(urls)
 
     def has_urls(self, urls: Sequence[str]) -> bool:
-        return self.urls_checksum == _checksum(urls)
-
-
-def _checksum(urls: Sequence[str]) -> int:
-    """Every user may read the file, so it does not have the URLs themselves."""
-    return zlib.crc32(repr(sorted(urls)).encode())
+        return self.urls_checksum == host_files.store_of_pulse(urls)
 
 
 class Pulse:
@@ -80,7 +75,7 @@ class Pulse:
 
     def __init__(self, namespace: str, urls: Sequence[str] = ()) -> None:
         self._namespace = namespace
-        self._urls_checksum = _checksum(urls)
+        self._urls_checksum = host_files.store_of_pulse(urls)
         self._path: Path | None = None
         self._record: MappedRecord | None = None
         self._failed = False
@@ -109,7 +104,8 @@ class Pulse:
         self._record.pack(msgspec.json.encode(beat))
 
     def _open(self) -> None:
-        descriptor, name = tempfile.mkstemp(prefix=f"{_PREFIX}{os.getpid()}-")
+        folder = host_files.temporary_folder()
+        descriptor, name = tempfile.mkstemp(prefix=f"{_PREFIX}{os.getpid()}-", dir=folder)
         # The lock is held until the process ends.
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         # A probe may run as another user.
@@ -126,7 +122,7 @@ class Pulse:
 def beats(namespace: str) -> list[Beat]:
     """Read the records of the beats that run on this host in `namespace`."""
     pulses = []
-    for path in sorted(Path(tempfile.gettempdir()).glob(f"{_PREFIX}*")):
+    for path in sorted(host_files.temporary_folder().glob(f"{_PREFIX}*")):
         try:
             beat = _read(path)
         except OSError, ValueError:
@@ -150,13 +146,7 @@ def _read(path: Path) -> Beat | None:
 
 
 def _is_abandoned(path: Path) -> bool:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        # The lock is free, so the beat has ended. But if the file is empty, its beat has only just made it,
-        # and may not have locked it yet.
-        return os.fstat(descriptor).st_size > 0
-    except BlockingIOError:
-        return False
-    finally:
-        os.close(descriptor)
+    status = host_files.status_if_unlocked(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+    # If the lock is free, the beat has ended. But if the file is empty, its beat has only just made it, and
+    # may not have locked it yet.
+    return status is not None and status.st_size > 0

@@ -9,7 +9,6 @@ Invariant: the file counts only for the same addresses, cluster, namespace and i
 with linearizable replies. If it is missing, foreign or cannot be written, the beat works as without it.
 """
 
-import hashlib
 import os
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -30,6 +29,7 @@ from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Cursor, Identity
 from jobguard.runs.transaction_parts import TOGETHER, only_if
+from jobguard.system import host_files
 
 logger = get_logger("jobguard.beat")
 
@@ -69,7 +69,7 @@ class PlanMemory:
     def __init__(self, client: Client, schedule_filename: str | None) -> None:
         self._client = client
         self._file = plan_file(schedule_filename) if schedule_filename else None
-        self._store = hashlib.sha256(repr((sorted(client.urls), client.namespace)).encode()).hexdigest()[:32]
+        self._store = host_files.store_of_plan(client.urls, client.namespace)
         self._latest = self._saved = self._read()
 
     def note(self, job: str, cursor: Cursor, revision: int, identity: str) -> None:

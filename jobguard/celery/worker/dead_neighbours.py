@@ -24,6 +24,7 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.runs import claim_endings
 from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.run import Active
+from jobguard.system import host_files
 from jobguard.system.neighbours import has_ended, pid_space
 
 logger = get_logger(__name__)
@@ -58,8 +59,9 @@ class DeadNeighbours:
             return
         store = left_outcomes.store_digest(self._shared.client)
         content = encode(WorkerProcess(worker=self._shared.name, store=store, since=self._since))
+        name = f"{_PREFIX}{self._space}-{os.getpid()}"
         try:
-            self._file = left_outcomes.write_privately(f"{_PREFIX}{self._space}-{os.getpid()}", content)
+            self._file = host_files.write_privately(host_files.memory_folder() / name, content)
         except OSError as error:
             logger.info(
                 "jobguard: the next worker on this host could not confirm this one's death: %s", error
@@ -93,11 +95,11 @@ class DeadNeighbours:
     def _dead_workers(self) -> Iterator[tuple[Path, WorkerProcess]]:
         """Yield the dead workers of this store, and delete the old files that no worker has dealt with."""
         store = left_outcomes.store_digest(self._shared.client)
-        for path in sorted(left_outcomes.folder().glob(f"{_PREFIX}*")):
+        for path in sorted(host_files.memory_folder().glob(f"{_PREFIX}*")):
             # Another worker may delete the file at any moment, and a later release may have another format.
             with suppress(FileNotFoundError, msgspec.DecodeError):
                 name = _NAME.fullmatch(path.name)
-                if name is None or not left_outcomes.is_of_this_user(path):
+                if name is None or not host_files.is_of_this_user(path):
                     continue
                 is_neighbour = name["space"] == self._space
                 if is_neighbour and not has_ended(int(name["pid"])):

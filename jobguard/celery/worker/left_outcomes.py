@@ -10,11 +10,7 @@ Invariant: a worker sends only the files of its own user, store, cluster and nam
 another cluster, so it gets none.
 """
 
-import hashlib
-import os
 import re
-import stat
-import tempfile
 import time
 from collections.abc import Collection, Iterator
 from contextlib import suppress
@@ -23,19 +19,14 @@ from pathlib import Path
 from celery.utils.log import get_logger
 
 from jobguard.client import Client
+from jobguard.system import host_files
 
 logger = get_logger(__name__)
 
-_IN_MEMORY = Path("/dev/shm")
 _PREFIX = "jobguard-outcome-"
 _NAME = re.compile(rf"{_PREFIX}(?P<written>\d+)-(?P<store>\w+)-\w+(?P<draft>\..*)?")
 # A run stays open for as long as the store is down, so the files must outlast a long outage.
 KEPT_S = 3 * 86_400.0
-
-
-def folder() -> Path:
-    """Prefer memory, because systemd's PrivateTmp empties a service's temporary folder at each restart."""
-    return _IN_MEMORY if os.access(_IN_MEMORY, os.W_OK) else Path(tempfile.gettempdir())
 
 
 class LeftOutcomes:
@@ -56,9 +47,9 @@ class LeftOutcomes:
                 self._own[request] = self._write(request)
 
     def _write(self, request: bytes) -> Path | None:
-        name = f"{_PREFIX}{int(time.time())}-{store_digest(self._client)}-{_digest(request)}"
+        name = f"{_PREFIX}{int(time.time())}-{store_digest(self._client)}-{host_files.short_digest(request)}"
         try:
-            return write_privately(name, request)
+            return host_files.write_privately(host_files.memory_folder() / name, request)
         except OSError as error:
             logger.warning("jobguard: an unsent outcome cannot be kept for the next worker: %s", error)
             return None
@@ -66,11 +57,12 @@ class LeftOutcomes:
     def of_other_workers(self) -> Iterator[tuple[Path, bytes]]:
         """Yield the files of other workers with their transactions, and delete old files of any store."""
         own = self._own.copy().values()
-        for path in sorted(folder().glob(f"{_PREFIX}*")):
+        for path in sorted(host_files.memory_folder().glob(f"{_PREFIX}*")):
             # Another worker may send and delete the file at any moment.
             with suppress(FileNotFoundError):
                 name = _NAME.fullmatch(path.name)
-                if name is None or path in own or not is_of_this_user(path):
+                # A file's transaction is sent with this worker's login, so its owner matters.
+                if name is None or path in own or not host_files.is_of_this_user(path):
                     continue
                 if int(name["written"]) < time.time() - KEPT_S:
                     path.unlink()
@@ -78,24 +70,5 @@ class LeftOutcomes:
                     yield path, path.read_bytes()
 
 
-def write_privately(name: str, content: bytes) -> Path:
-    """Write a whole file that only this user can read. Raises OSError."""
-    descriptor, draft = tempfile.mkstemp(prefix=f"{name}.", dir=folder())
-    with open(descriptor, "wb") as file:
-        file.write(content)
-    return Path(draft).rename(folder() / name)
-
-
 def store_digest(client: Client) -> str:
-    return _digest(f"{min(client.urls)} {client.known_cluster_id} {client.namespace}".encode())
-
-
-def is_of_this_user(path: Path) -> bool:
-    """Any user can write to the folder, and a file's transaction is sent with this worker's login."""
-    status = path.lstat()
-    is_private = not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
-    return stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and is_private
-
-
-def _digest(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:16]
+    return host_files.store_of_worker(client.urls, client.known_cluster_id, client.namespace)

@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 
 from jobguard.celery.task.pool import pool_process
-from jobguard.celery.worker import dead_neighbours, left_outcomes
+from jobguard.celery.worker import dead_neighbours
 from jobguard.celery.worker.dead_neighbours import DeadNeighbours
 from jobguard.client import Client
 from jobguard.runs import claims
 from jobguard.runs.records.run import Attempt, Verdict
+from jobguard.system import host_files
 from tests.celery.stage import Stage, job, operators, shared_of
 
 POOL_PID = 7
@@ -46,12 +47,12 @@ class Host:
         return [done.verdict for done in self.stage.done()]
 
     def files(self) -> list[Path]:
-        return list(left_outcomes.folder().iterdir())
+        return list(host_files.memory_folder().iterdir())
 
 
 @pytest.fixture
 def host(stage: Stage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
-    monkeypatch.setattr(left_outcomes, "folder", lambda: tmp_path)
+    monkeypatch.setattr(host_files, "memory_folder", lambda: tmp_path)
     with operators(stage) as client:
         client.ping()
         yield Host(stage, client, monkeypatch)

@@ -15,6 +15,7 @@ from jobguard.errors import Unavailable
 from jobguard.etcd import wire
 from jobguard.runs import claim_endings
 from jobguard.runs.records.run import Verdict
+from jobguard.system import host_files
 from tests.celery.stage import Stage, job, operators, shared_of
 
 
@@ -44,12 +45,12 @@ class Host:
         return WorkerOutbox(shared_of(client or self.client, self.stage.keys, directory=self.directory))
 
     def files(self) -> list[Path]:
-        return list(left_outcomes.folder().iterdir())
+        return list(host_files.memory_folder().iterdir())
 
 
 @pytest.fixture
 def host(stage: Stage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
-    monkeypatch.setattr(left_outcomes, "folder", lambda: tmp_path)
+    monkeypatch.setattr(host_files, "memory_folder", lambda: tmp_path)
     directory = WorkerDirectory.make(spawns=False)
     with operators(stage) as client:
         yield Host(stage, client, directory)

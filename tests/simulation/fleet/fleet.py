@@ -29,8 +29,9 @@ import jobguard
 from jobguard.celery import log_writer
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.service import GuardedService
-from jobguard.celery.worker import left_outcomes, remote_control
+from jobguard.celery.worker import remote_control
 from jobguard.etcd import client, endpoints
+from jobguard.system import host_files
 from tests.simulation.fleet import addresses, broker, shortcuts, steps, store
 from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.pool import Hub, TaskPool
@@ -74,7 +75,7 @@ def install() -> None:
     kombu.transport.TRANSPORT_ALIASES[SCHEME] = f"{broker.__name__}:Transport"
     celery.worker.components._Hub = Hub
     addresses.install()
-    left_outcomes.folder = _memory_of_host
+    host_files.memory_folder = _memory_of_host
     log_writer._writer = _LogWriters()  # type: ignore[assignment]
     nodenames.gethostname = socket.gethostname  # which Celery asks once
     steps.install()

@@ -9,7 +9,6 @@ It does not outlive the host, whose disk could lack the last writes, too.
 Invariant: no body starts before its claim is in the journal, or the journal is marked as incomplete.
 """
 
-import hashlib
 import os
 import re
 import shutil
@@ -24,6 +23,7 @@ from celery.utils.log import get_logger
 
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.failover import Coverage, JournalEntry
+from jobguard.system import host_files
 from jobguard.system.posix import IS_POSIX
 
 if IS_POSIX:
@@ -31,7 +31,7 @@ if IS_POSIX:
 
 logger = get_logger(__name__)
 
-ROOT = Path("/dev/shm")
+ROOT = host_files.IN_MEMORY
 _PREFIX = "jobguard-claims-"
 # The journal of a dead worker is kept for this long.
 _KEPT_S = 3600.0
@@ -45,7 +45,7 @@ class ClaimJournal:
     @classmethod
     def make(cls, url: str, namespace: str) -> ClaimJournal:
         """Make a journal that counts as in use while this process or a fork of it lives. Raises OSError."""
-        store = hashlib.sha256(f"{url} {namespace}".encode()).hexdigest()[:16]
+        store = host_files.store_of_journal(url, namespace)
         folder = tempfile.mkdtemp(prefix=f"{_PREFIX}{store}-", dir=ROOT)
         made = cls(Path(folder))
         made._lock()
@@ -168,12 +168,6 @@ def _abandoned() -> Iterator[ClaimJournal]:
         # The folder belongs to another user, or is gone.
         except OSError:
             continue
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            is_ours = os.fstat(descriptor).st_uid == os.geteuid() and not folder.suffix
-        except BlockingIOError:
-            continue
-        finally:
-            os.close(descriptor)
-        if is_ours:
+        status = host_files.status_if_unlocked(descriptor)
+        if status is not None and status.st_uid == os.geteuid() and not folder.suffix:
             yield ClaimJournal(folder)
