@@ -18,6 +18,8 @@ Invariant: nothing here reads a clock or the store, so the callers pass in what 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
+from msgspec.structs import replace
+
 from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Cursor, Deploy, Identity, StoredSchedule
@@ -44,6 +46,14 @@ class DatabasePast:
 def is_from_backup(record: Cursor | Open | Identity, cluster: str) -> bool:
     """Whether a record was written in another cluster than the present one. A record may name none."""
     return record.cluster not in ("", cluster)
+
+
+def as_from_backup[R: Cursor | Open](record: R, cluster: str) -> R:
+    """Return the record so that `is_from_backup` holds for it, after `cluster` was rolled back.
+
+    A store that is rolled back keeps its cluster's name. So its past gets a name that no real cluster has.
+    """
+    return replace(record, cluster=f"{cluster} before a rollback")
 
 
 def may_have_run_until(

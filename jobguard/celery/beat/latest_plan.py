@@ -16,7 +16,6 @@ from pathlib import Path
 
 import msgspec
 from celery.utils.log import get_logger
-from msgspec.structs import replace
 
 from jobguard.alarms.rollbacks import RollbackReport
 from jobguard.celery.beat.leader_store import LeaderStore, Stale
@@ -28,6 +27,7 @@ from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Cursor, Identity
+from jobguard.runs.restore import as_from_backup
 from jobguard.runs.transaction_parts import TOGETHER, only_if
 from jobguard.system import host_files
 
@@ -150,11 +150,11 @@ class PlanMemory:
 def _mark_as_backup(
     store: LeaderStore, kvs: list[KeyValue], kind: type[Open | Cursor], on_progress: Callable[[], None]
 ) -> None:
-    """Give each record the name of another cluster, which is how a backup's records are recognised."""
+    """Rewrite the records as a backup's. Raises Stale if one has changed since it was read."""
     steps = [
         only_if(
             [store.fence.holds(), compare_mod(kv.key, kv.mod_revision)],
-            put_op(kv.key, encode(replace(record, cluster=f"{store.cluster} before a rollback"))),
+            put_op(kv.key, encode(as_from_backup(record, store.cluster))),
         )
         for kv in kvs
         if (record := first_readable([kv], kind))
