@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from itertools import chain
+from itertools import batched, chain
 
 from jobguard.alarms.call_url import NotTaken
 from jobguard.client import Client
@@ -190,8 +190,8 @@ class Outbox[Item: (JobEvent, Message)]:
 
     def _forget(self, fence: Fence, items: Sequence[Item], *also: RequestOp) -> None:
         deletes = [delete_op(self._keys.key(self._prefix, item.id)) for item in items]
-        for start in range(0, len(deletes), TOGETHER):
-            write(self._client, fence, *deletes[start : start + TOGETHER], *also)
+        for part in batched(deletes, TOGETHER, strict=False):
+            write(self._client, fence, *part, *also)
 
     def _capped(self, due: Iterator[Item]) -> Iterator[tuple[Item, Sequence[Item]]]:
         """Yield each message to send, with the stored messages that it stands for.

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from datetime import datetime
+from itertools import batched
 
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, delete_op
@@ -27,5 +28,5 @@ def forget_old_notes(client: EtcdClient, now: datetime) -> None:
 
 def _delete(client: EtcdClient, kvs: Iterable[KeyValue]) -> None:
     deletes = [nested((compare_mod(kv.key, kv.mod_revision),), (delete_op(kv.key),)) for kv in kvs]
-    for start in range(0, len(deletes), TOGETHER):
-        client.txn(success=deletes[start : start + TOGETHER])
+    for part in batched(deletes, TOGETHER, strict=False):
+        client.txn(success=part)

@@ -8,6 +8,7 @@ Invariant: a record that cannot be read is left out, so it hides no other.
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import batched
 from typing import Any
 
 from msgspec.structs import replace
@@ -76,14 +77,14 @@ class Reader:
     def read_each(self, wanted: Iterable[KeyOrRange]) -> Iterator[KeyValues]:
         """Read any number of keys and ranges. The answers may come from several revisions."""
         every = list(wanted)
-        for position in range(0, len(every), TOGETHER):
-            yield from self.read(*every[position : position + TOGETHER]).ranges
+        for part in batched(every, TOGETHER, strict=False):
+            yield from self.read(*part).ranges
 
     def count_each(self, keys: Iterable[bytes]) -> Iterator[int]:
         """Yield 1 for each key that exists, and 0 for each other. This is cheaper than reading them."""
         every = [RangeRequest(key=key, count_only=True) for key in keys]
-        for position in range(0, len(every), TOGETHER):
-            yield from self.read(*every[position : position + TOGETHER]).counts
+        for part in batched(every, TOGETHER, strict=False):
+            yield from self.read(*part).counts
 
     def records[R: Record](self, part: str, kind: type[R]) -> list[R]:
         """Read the records of a part of the namespace."""

@@ -6,8 +6,10 @@ caught up.
 """
 
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import batched
 
 from msgspec.structs import replace
 
@@ -42,8 +44,8 @@ def mark_sent(client: Client, *, actor: Actor) -> MarkedAsSent:
     stored = readable(client.prefix(Keys(client.namespace).prefix("schedules")).kvs, StoredSchedule)
     jobs = [job for job in stored if job.source == CODE]
     marked: list[StoredSchedule] = []
-    for first in range(0, len(jobs), TOGETHER):
-        marked += _mark(client, jobs[first : first + TOGETHER], now, actor)
+    for part in batched(jobs, TOGETHER, strict=False):
+        marked += _mark(client, part, now, actor)
     in_doubt = [job.job for job in marked if _was_just_due(job, now)]
     return MarkedAsSent(now, [job.job for job in marked], in_doubt)
 
@@ -52,7 +54,9 @@ def _was_just_due(job: StoredSchedule, now: datetime) -> bool:
     return job.times is not None and any(due <= now for due in upcoming(job.times, now - _JUST_NOW, 1))
 
 
-def _mark(client: Client, jobs: list[StoredSchedule], now: datetime, actor: Actor) -> list[StoredSchedule]:
+def _mark(
+    client: Client, jobs: Sequence[StoredSchedule], now: datetime, actor: Actor
+) -> list[StoredSchedule]:
     """Move the cursors that are behind `now` in one transaction, and return their jobs."""
     keys = Keys(client.namespace)
     beats = keys.prefix("elections", "beat")

@@ -12,6 +12,7 @@ with linearizable replies. If it is missing, foreign or cannot be written, the b
 import os
 from collections.abc import Callable, Mapping
 from datetime import datetime
+from itertools import batched
 from pathlib import Path
 
 import msgspec
@@ -159,8 +160,8 @@ def _mark_as_backup(
         for kv in kvs
         if (record := first_readable([kv], kind))
     ]
-    for position in range(0, len(steps), TOGETHER):
+    for part in batched(steps, TOGETHER, strict=False):
         on_progress()
-        written = store.send_all(steps[position : position + TOGETHER])
+        written = store.send_all(part)
         if not all(written):
             raise Stale("a record from before the rollback")

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from difflib import get_close_matches
 from enum import StrEnum
-from itertools import groupby, islice
+from itertools import batched, groupby, islice
 from typing import Self
 
 import msgspec
@@ -223,8 +223,7 @@ def read_stored(reader: Reader, prefixes: Iterable[str]) -> dict[str, StoredValu
     """Read the state of each prefix, without its keys and values."""
     wanted = sorted(set(prefixes))
     stored = {}
-    for position in range(0, len(wanted), TOGETHER):
-        part = wanted[position : position + TOGETHER]
+    for part in batched(wanted, TOGETHER, strict=False):
         newest = (last_written(group_key(reader.keys, prefix), 1, keys_only=True) for prefix in part)
         answer = reader.read(*(msgspec.structs.replace(request, uncounted=False) for request in newest))
         for prefix, last, count in zip(part, answer.ranges, answer.counts, strict=True):

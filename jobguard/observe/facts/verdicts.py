@@ -13,6 +13,7 @@ A filtered page reads a bounded number of verdicts. If it is not full by then, i
 from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import batched
 
 from jobguard.client import Client
 from jobguard.etcd.txn import segment
@@ -188,8 +189,8 @@ class ByPlannedTime:
         # that the job has no further run at that time.
         limit = 2 + size // len(jobs)
         first = _key_end(self.since)
-        for at in range(0, len(jobs), _TOGETHER):
-            prefixes = {job: self.reader.keys.prefix("done", job) for job in jobs[at : at + _TOGETHER]}
+        for part in batched(jobs, _TOGETHER, strict=False):
+            prefixes = {job: self.reader.keys.prefix("done", job) for job in part}
             asked = (last_keys(prefix, limit, end=prefix + unread[job]) for job, prefix in prefixes.items())
             answer = self.reader.read(*asked)
             self.revision = self.revision or answer.revision

@@ -1,6 +1,7 @@
 """Write the state machine's changes to its tables, load it at a start, and delete compacted rows."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import batched
 from operator import attrgetter
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -99,10 +100,8 @@ def write_whole(tx: Connection, machine: Machine) -> None:
     """Write a machine's keys, leases and users into empty tables. Each key has only its newest version."""
     last = Position(0, 0)
     records = sorted(machine.keys, key=attrgetter("mod_revision"))
-    for start in range(0, len(records), CHUNK_KEYS):
-        last = append_events(
-            tx, [ChangeEvent(record, None) for record in records[start : start + CHUNK_KEYS]], last
-        )
+    for chunk in batched(records, CHUNK_KEYS, strict=False):
+        last = append_events(tx, [ChangeEvent(record, None) for record in chunk], last)
     tx.exec_driver_sql("INSERT INTO versions SELECT key, mod_revision, sub FROM history ORDER BY key")
     write_leases(tx, {lease: machine.leases.ttl(lease) or 0 for lease in machine.leases.ids()})
     logins = machine.auth

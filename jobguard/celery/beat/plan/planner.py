@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import batched
 
 import msgspec
 from celery.utils.log import get_logger
@@ -169,8 +170,7 @@ class Planner:
 
     def reload_jobs(self, *names: str) -> None:
         """Plan these jobs by their new definitions. Thousands may have changed, for example in an import."""
-        for position in range(0, len(names), READ_TOGETHER):
-            part = names[position : position + READ_TOGETHER]
+        for part in batched(names, READ_TOGETHER, strict=False):
             self.definitions.read_again(part)
             self._reconcile(part, self.store.clock())
 
@@ -255,8 +255,8 @@ class Planner:
                 due.append(name)
         while due:
             planned = self._plan_part(due, now, until)
-            for position in range(0, len(planned), TOGETHER):
-                self.dispatcher.dispatch_all(planned[position : position + TOGETHER])
+            for part in batched(planned, TOGETHER, strict=False):
+                self.dispatcher.dispatch_all(part)
             if time.monotonic() >= until:
                 break
         for name in due:

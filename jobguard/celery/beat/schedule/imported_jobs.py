@@ -1,5 +1,7 @@
 """Give the jobs that were imported from a scheduler back to it, once that scheduler is the source again."""
 
+from itertools import batched
+
 import msgspec
 
 from jobguard.celery.beat.leader_store import LeaderStore, Stale
@@ -25,8 +27,8 @@ def take_back_imports(store: LeaderStore, source: str) -> None:
     ranges = Reader(client).read_parts("schedules", "controls").ranges
     stored = {kv.key: kv for kvs in ranges for kv in kvs}
     steps = [_take_back(store, source, note, stored) for note in notes]
-    for position in range(0, len(steps), TOGETHER):
-        written: list[bool] = store.send_all(steps[position : position + TOGETHER])
+    for part in batched(steps, TOGETHER, strict=False):
+        written: list[bool] = store.send_all(part)
         if not all(written):
             raise Stale("an imported schedule")
 

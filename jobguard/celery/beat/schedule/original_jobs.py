@@ -11,6 +11,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from itertools import batched
 
 import msgspec
 
@@ -74,8 +75,8 @@ class OriginalJobs:
         if (now := self.store.clock()) >= self._tidy_at:
             self._tidy_at = now + _TIDY
             unneeded = self._unneeded_copies()
-            for position in range(0, len(unneeded), TOGETHER):
-                self.store.send(trimming.forget(self.store.fence, unneeded[position:][:TOGETHER]))
+            for part in batched(unneeded, TOGETHER, strict=False):
+                self.store.send(trimming.forget(self.store.fence, part))
 
     def _unneeded_copies(self) -> list[bytes]:
         # The runs are read after the copies, because a run that is opened later needs none of these.
