@@ -17,7 +17,7 @@ from jobguard.observe.health.attention import NAME_MAX
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.health.undone import SINCE_LAST_SUCCESS, steps_to_repeat
 from jobguard.observe.problems import BEATS, SCHEDULE
-from jobguard.observe.wording import clock, some_of
+from jobguard.observe.wording import clock, counted, some_of
 from jobguard.runs.records.alarm import Alarm, Sighting
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.summary.setbacks import Setback, What
@@ -45,15 +45,11 @@ _CAUSES: dict[str, str] = {
 Undone = Mapping[str, Sequence[Setback]]
 
 
-def runs_text(count: int) -> str:
-    return f"{count:,} run{'s' * (count != 1)}"
-
-
 def account_lines(report: Report, jobs: Jobs, zone: str) -> Iterator[str]:
     """Yield one line for each job, and then say which time they cover."""
     local = zone_or_utc(zone)
     for position, account in enumerate(report.accounts[:_COUNTED]):
-        parts = [f"{account.worked:,} of {runs_text(account.due)} succeeded"] if report.period else []
+        parts = [f"{account.worked:,} of {counted(account.due, 'run')} succeeded"] if report.period else []
         parts += [_cause(setback, local, in_full=position < _IN_FULL) for setback in account.setbacks]
         if account.overlapped:
             parts.append(f"{account.overlapped:,} skipped behind another run")
@@ -132,23 +128,23 @@ def _which_runs(undone: Undone, overlapped: Mapping[str, int], jobs: Jobs) -> st
     runs = sum(setback.runs for setback in setbacks) + sum(overlapped.values())
     whose = plain(names[0], NAME_MAX) if len(names) == 1 else f"{len(names):,} jobs"
     if overlapped:
-        return f"{runs_text(runs)} of {whose}, {sum(overlapped.values()):,} of them skipped"
+        return f"{counted(runs, 'run')} of {whose}, {sum(overlapped.values()):,} of them skipped"
     if runs == 1 and setbacks[0].is_one:
         the_run = f"the run of {whose} due at {clock(setbacks[0].due, jobs[names[0]].zone)}"
         return f"subtasks of {the_run}" if setbacks[0].subtasks else the_run
-    return f"{runs_text(runs)} of {whose}"
+    return f"{counted(runs, 'run')} of {whose}"
 
 
 def _overlapped(job: JobHealth, seen: Sighting, setbacks: Sequence[Setback]) -> int:
     """Count the runs that were skipped during a problem, and not yet counted as paused, held or refused."""
     if seen.skipped is None:
         return 0
-    counted = sum(
+    explained = sum(
         setback.runs for setback in setbacks if setback.what in (What.PAUSED, What.HELD, What.REFUSED)
     )
     skipped = job.ended.get(Verdict.SKIPPED, 0) - seen.skipped
     # Setbacks are added up by the hour, so they may also have runs that were skipped before the problem.
-    return skipped - counted if skipped > counted else 0
+    return skipped - explained if skipped > explained else 0
 
 
 def how_to_repeat(undone: Undone, jobs: Jobs) -> Iterator[str]:

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, tzinfo
+from datetime import datetime, tzinfo
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
@@ -27,6 +27,7 @@ from jobguard.inputs.harmful_text import escaped
 from jobguard.operate.audited import Actor, begin_request
 from jobguard.postgres.installing import only_reading
 from jobguard.settings import Settings
+from jobguard.system.clock import utc_seconds
 
 if TYPE_CHECKING:
     from jobguard.operate.import_schedules import OldSchedule
@@ -250,7 +251,7 @@ def print_fix(fix: str, *, indent: int) -> None:
 
 
 def utc(moment: datetime | None) -> str:
-    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}" if moment else ""
+    return utc_seconds(moment) if moment else ""
 
 
 def lease_left(seconds: int | None) -> str:

@@ -13,7 +13,7 @@ from jobguard import observe
 from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, print_table, utc
 from jobguard.cli.schedule_options import read_duration
 from jobguard.observe.facts.config_readers import ConfigStatus, ReaderState, ReaderStatus, Scope
-from jobguard.observe.wording import named
+from jobguard.observe.wording import named, plural
 from jobguard.operate.config_readers import (
     NotApplied,
     await_change,
@@ -147,7 +147,7 @@ def _state(reader: ReaderStatus) -> str:
 
 
 def _counted(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+    return f"{count} {plural(noun, count)}"
 
 
 def _print_summary(status: ConfigStatus) -> None:

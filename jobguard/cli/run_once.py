@@ -30,6 +30,7 @@ from jobguard.hosts.start import Ended, is_skip
 from jobguard.inputs.masking import masked_output
 from jobguard.once import Once, Turn
 from jobguard.runs.records.run import Ground, Verdict
+from jobguard.system.clock import utc_seconds
 
 _OUTPUT_KEPT = 4096
 # The kept bytes may begin within a secret, whose name came earlier. So this many are masked before the cut.
@@ -149,7 +150,7 @@ def _run_on_lease(
 
 def _environment(job: Once, turn: Turn | None, store: Mapping[str, str | None]) -> dict[str, str]:
     planned = turn.planned if turn else job.due()
-    named = {"JOBGUARD_ONCE": job.name, "JOBGUARD_PLANNED": f"{planned:%Y-%m-%dT%H:%M:%SZ}"}
+    named = {"JOBGUARD_ONCE": job.name, "JOBGUARD_PLANNED": utc_seconds(planned)}
     return environment(turn, **named, **checkpoint.variables(turn, store))
 
 

@@ -39,7 +39,7 @@ from jobguard.hosts.crontab.users import names_users
 from jobguard.jobs.preview import Fire, by_the_clock
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.schedules import resumed_schedule
-from jobguard.observe.wording import counted_runs, named
+from jobguard.observe.wording import counted, counted_runs, named
 from jobguard.operate import actions, sent_by_celery, warnings
 from jobguard.operate.audited import Actor
 from jobguard.operate.definition import Definition
@@ -316,7 +316,7 @@ def mark_sent(call: Invocation, reason: str) -> None:
     marked = sent_by_celery.mark_sent(call.client, actor=by_cli(reason))
     count = len(marked.jobs)
     until = stamp(marked.until.replace(microsecond=0))
-    text = f"The runs of {count:,} job{'s' * (count != 1)} count as sent until {until}."
+    text = f"The runs of {counted(count, 'job')} count as sent until {until}."
     if marked.in_doubt:
         names = named(marked.in_doubt, 10)
         text += f" Due within the last minute, perhaps after Celery's beat had stopped: {names}."

@@ -7,7 +7,7 @@ Pages, commands and alarms should say the same thing in the same words. So all o
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from shlex import quote
 
 import msgspec
@@ -58,6 +58,11 @@ def clock(moment: datetime, zone: str = "UTC", *, with_date: bool = False) -> st
     local = moment.astimezone(zone_or_utc(zone))
     is_today = local.date() == datetime.now(local.tzinfo).date()
     return f"{local:%H:%M:%S %Z}" if is_today and not with_date else f"{local:%Y-%m-%d %H:%M:%S %Z}"
+
+
+def utc_minute(moment: datetime) -> str:
+    """Format a time in the way that `in_zone` recognises: 2026-12-01 06:00 UTC."""
+    return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def in_zone(
@@ -305,8 +310,19 @@ def as_argument(job: str) -> str:
     return "-- " * job.startswith("-") + shell_word(job)
 
 
+def plural(noun: str, count: int) -> str:
+    """Return a regular noun in the form that follows `count`."""
+    return noun if count == 1 else f"{noun}s"
+
+
+def counted(count: int, noun: str) -> str:
+    """Return "1 call" or "1,200 calls"."""
+    return f"{count:,} {plural(noun, count)}"
+
+
 def counted_runs(count: int) -> str:
-    return f"{count} run{'s' * (count != 1)}"
+    """Return "1 run" or "1200 runs", without a separator of thousands."""
+    return f"{count} {plural('run', count)}"
 
 
 def repeat_words(nominal: datetime) -> str:

@@ -31,6 +31,7 @@ from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verd
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.runs.state import Phase
 from jobguard.runs.transaction_parts import Seen, see
+from jobguard.system.clock import utc_seconds
 
 
 class Then(StrEnum):
@@ -149,7 +150,7 @@ def release(
 
 
 def _title(lock: observe.Lock) -> str:
-    due = f" due {lock.nominal_time:%Y-%m-%dT%H:%M:%SZ}" if lock.nominal_time else ""
+    due = f" due {utc_seconds(lock.nominal_time)}" if lock.nominal_time else ""
     return f"{lock.kind} {lock.name}{due}"
 
 

@@ -17,6 +17,7 @@ from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.runs.keys import Keys, stamp
 from jobguard.runs.records.alarm import Silence
 from jobguard.runs.records.encoding import encode, first_readable
+from jobguard.system.clock import utc_seconds
 
 _NOTE_MAX = 500
 
@@ -51,7 +52,7 @@ def silence(
     record = Silence(by=actor.by, until=until, note=actor.reason)
     names = [job.job for job in jobs]
     for job, unchanged in zip(jobs, _as_seen(client, names, revision), strict=True):
-        audit = actor.audit("silence", f"the alarms of {job.job} until {until:%Y-%m-%dT%H:%M:%SZ}")
+        audit = actor.audit("silence", f"the alarms of {job.job} until {utc_seconds(until)}")
         if not commit(client, audit, unchanged, [put_op(keys.key("silenced", job.job), encode(record))]):
             raise ProblemChanged(f"the silence of {job.job} was changed meanwhile")
     return silenced([with_silence(health, record, now) for health in jobs])

@@ -1,8 +1,9 @@
-"""The clock of this machine: its time since boot, by which leases are counted, and its time zone."""
+"""This machine's time since boot, by which leases are counted, its time zone, and a time as text in UTC."""
 
 import os
 import re
 import time
+from datetime import UTC, datetime
 from pathlib import Path
 
 from jobguard.errors import ConfigurationError
@@ -24,6 +25,11 @@ def boottime() -> float:
     """Read a clock that never jumps. On systems with CLOCK_BOOTTIME it also runs while the machine sleeps."""
     require_posix()
     return time.clock_gettime(CLOCK)
+
+
+def utc_seconds(moment: datetime) -> str:
+    """Format a time in UTC, without fractions of a second: 2026-12-01T06:00:00Z."""
+    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def local_zone() -> str:

@@ -35,6 +35,7 @@ from jobguard.operate.acknowledge import acknowledgement_revision, jobs_revision
 from jobguard.operate.silence import silences_revision
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.run import Verdict
+from jobguard.system.clock import utc_seconds
 from jobguard_webui.durations import has_more_to_do, seconds_taken, usual_seconds
 from jobguard_webui.hidden_fields import form_key, sent_to
 from jobguard_webui.reading import sentence
@@ -136,7 +137,7 @@ def now() -> datetime:
 
 
 def iso(moment: datetime) -> str:
-    return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return utc_seconds(moment)
 
 
 def here(moment: datetime) -> datetime:

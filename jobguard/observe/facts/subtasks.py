@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.reader import Reader, last_written, readable_by_name
-from jobguard.observe.wording import retries_text
+from jobguard.observe.wording import counted, retries_text
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Retries
@@ -171,7 +171,7 @@ def repeat_warning(run: Undone | None) -> str:
         (run.interrupted, "may redo work of the {} that a dying worker had begun"),
         (run.may_still_run, "may duplicate the {} that can still run"),
     )
-    phrases = [effect.format(f"{count:,} subtask{'s' * (count > 1)}") for count, effect in effects if count]
+    phrases = [effect.format(counted(count, "subtask")) for count, effect in effects if count]
     return f"A repeat {', and '.join(phrases)}." if phrases else ""
 
 

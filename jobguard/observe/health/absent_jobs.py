@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import Kind
-from jobguard.observe.wording import as_argument, as_lines, named
+from jobguard.observe.wording import as_argument, as_lines, named, utc_minute
 from jobguard.runs.records.schedule import CLEAN_UP, GONE_FOR, Gone
 
 FORGOTTEN_AFTER = timedelta(days=1)
@@ -69,7 +69,7 @@ def _gone(kind: Kind, gone: Mapping[str, Gone]) -> Concern:
 
 def _paused(jobs: Sequence[JobHealth], of: int, now: datetime) -> Concern:
     def order(job: JobHealth) -> str:
-        until = f"until {_minute(job.paused_until)}" if job.paused_until else "without an end"
+        until = f"until {utc_minute(job.paused_until)}" if job.paused_until else "without an end"
         since = f" on {job.paused_since.astimezone(UTC):%Y-%m-%d}" if job.paused_since else ""
         return f"Paused by {job.paused_by}{since}, {until}{_because(job.paused_why)}"
 
@@ -99,9 +99,8 @@ def _paused(jobs: Sequence[JobHealth], of: int, now: datetime) -> Concern:
 def silenced(jobs: Sequence[JobHealth]) -> Concern:
     def order(job: JobHealth) -> str:
         assert job.silenced_until
-        return (
-            f"Silenced by {job.silenced_by} until {_minute(job.silenced_until)}{_because(job.silenced_why)}"
-        )
+        until = utc_minute(job.silenced_until)
+        return f"Silenced by {job.silenced_by} until {until}{_because(job.silenced_why)}"
 
     names = sorted(job.job for job in jobs)
     return _with_subject(
@@ -137,7 +136,3 @@ def _with_subject(concern: Concern) -> Concern:
 
 def _because(reason: str) -> str:
     return f" ({reason[:_REASON_MAX]}{'…' * (len(reason) > _REASON_MAX)})" if reason else ""
-
-
-def _minute(moment: datetime) -> str:
-    return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M} UTC"

@@ -7,6 +7,7 @@ from datetime import datetime
 from jobguard.etcd.wire import KeyValue
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.problems import Kind
+from jobguard.observe.wording import counted
 from jobguard.runs.call_limits import DROPS_KEPT, DroppedCalls
 from jobguard.runs.records.encoding import readable
 
@@ -19,6 +20,5 @@ def dropped_calls(kvs: Iterable[KeyValue], now: datetime) -> Iterator[Concern]:
             if now - record.hour < DROPS_KEPT:
                 by_task[record.task, record.piled_up] += int(kv.version)
     for (task, piled_up), count in sorted(by_task.items()):
-        calls = "1 call" if count == 1 else f"{count:,} calls"
         kind = Kind.SKIPPED_CALLS if piled_up else Kind.DROPPED_CALLS
-        yield system_concern(kind, task, task=task, calls=calls)
+        yield system_concern(kind, task, task=task, calls=counted(count, "call"))

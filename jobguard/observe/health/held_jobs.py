@@ -5,12 +5,12 @@ running, and not who has stopped them.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.problems import Kind
-from jobguard.observe.wording import named
+from jobguard.observe.wording import named, utc_minute
 from jobguard.runs.holds import HoldPhase, HoldState, staying
 from jobguard.runs.records.worker import Worker
 
@@ -18,7 +18,7 @@ _MENTIONED_FOR = timedelta(days=1)
 
 
 def held_jobs(state: HoldState, now: datetime, workers: Callable[[], Iterable[Worker]]) -> Iterator[Concern]:
-    end = f"{state.end.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+    end = utc_minute(state.end)
     awaits_restart = state.phase is HoldPhase.AWAITS_RESTART
     is_recent = now - state.end < _MENTIONED_FOR
     if hold := state.active(now):

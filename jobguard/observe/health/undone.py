@@ -13,7 +13,7 @@ from jobguard.inputs.excerpts import first_line
 from jobguard.observe.health.concern import FINISHED_BY_RERUNS, Concern, system_concern
 from jobguard.observe.health.jobs.job_health import JobHealth
 from jobguard.observe.problems import Kind, Trait, has_trait
-from jobguard.observe.wording import as_argument, as_lines, clock, named
+from jobguard.observe.wording import as_argument, as_lines, clock, counted, named
 from jobguard.runs.keys import stamp
 from jobguard.runs.summary.setbacks import Setback, What, by_kind
 
@@ -133,12 +133,12 @@ def _phrase(setback: Setback, zone: str) -> str:
     is_one = setback.is_one
     due = clock(setback.due, zone)
     span = (clock(moment, zone, with_date=True) for moment in (setback.due, setback.last_due))
-    several = f"{'far more than ' * setback.is_more}{setback.runs:,} run{'s' * (setback.runs != 1)}"
+    several = f"{'far more than ' * setback.is_more}{counted(setback.runs, 'run')}"
     several += f" due between {' and '.join(span)}"
     text = _PHRASES.get(setback.what, "{runs} went wrong").format(
         runs=f"the run due at {due}" if is_one else several,
         were="was" if setback.runs == 1 and not setback.is_more else "were",
         they="it" if is_one else "they",
-        subtasks=f"{setback.subtasks:,} subtask{'s' * (setback.subtasks != 1)}",
+        subtasks=counted(setback.subtasks, "subtask"),
     )
     return f"{text} ({'' if is_one else 'last: '}{first_line(setback.error)})" if setback.error else text

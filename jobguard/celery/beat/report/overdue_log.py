@@ -6,6 +6,7 @@ from jobguard.celery.beat.election import beat_name
 from jobguard.client import Client
 from jobguard.observe.facts.beats import other_beats
 from jobguard.observe.health.jobs.lateness import Lateness
+from jobguard.system.clock import utc_seconds
 
 logger = get_logger("jobguard.beat")
 
@@ -44,7 +45,7 @@ class OverdueLog:
             logger.info("jobguard: %s leads; this beat stands by", leader)
         new = [late for key, late in late_runs.items() if key not in self._reported]
         for late_run in new[:_NAMED_MAX]:
-            run = f"{late_run.job} of {late_run.nominal_time:%Y-%m-%dT%H:%M:%SZ}"
+            run = f"{late_run.job} of {utc_seconds(late_run.nominal_time)}"
             logger.warning(
                 "jobguard: %s is %s, %s s behind: %s", run, late_run.state, late_run.seconds, late_run.why
             )
