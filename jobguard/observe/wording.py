@@ -150,15 +150,13 @@ def some_of(first: list[str], count: int) -> str:
 def why_open(record: Open, phase: Phase, holder: Active | None) -> str:
     """Say in a sentence where an open run stands. `holder` is the process that claimed it last."""
     attempt = f"attempt {record.n}" + (f", retry {record.r}" if record.r else "")
-    who = f"{holder.worker or holder.host} pid {holder.pid}" if holder else ""
     if phase is Phase.RUNNING and holder:
-        return f"{who} has been running {attempt} since {clock(holder.since)}."
+        return f"{_process(holder)} has been running {attempt} since {clock(holder.since)}."
     if phase is Phase.LAPSED and holder:
-        return f"{who} lost its claim on {attempt}; the leading beat decides."
+        return f"{_process(holder)} lost its claim on {attempt}; the leading beat decides."
     if phase is Phase.RETRYING and record.retry_at:
-        error = record.retries.error if record.retries else ""
-        why = f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
-        return f"{why} Its latest error: {quoted_error(error)}" if error else why
+        due = f"{attempt} is due at {clock(record.retry_at)}"
+        return f"The task asked for a retry; {due}.{_latest_error(record.retries)}"
     if awaited := awaited_runs(record):
         runs = (f"{job} of {clock(run.nominal)}" if run else job for job, run in awaited.items())
         return f"Waiting for the success of {', and of '.join(runs)}."
@@ -172,6 +170,14 @@ def why_open(record: Open, phase: Phase, holder: Active | None) -> str:
     again = f" after {record.lost} lost" if record.lost else ""
     next_step = "the leading beat publishes it, and keeps trying until the run is late"
     return f"Planned as {attempt}{again}; {with_send_error(next_step, record)}."
+
+
+def _process(record: Active | Done) -> str:
+    return f"{record.worker or record.host} pid {record.pid}"
+
+
+def _latest_error(retries: Retries | None) -> str:
+    return f" Its latest error: {quoted_error(retries.error)}" if retries and retries.error else ""
 
 
 def why_presumed_lost(presumed: PresumedLost, zone: str = "UTC") -> str:
@@ -197,7 +203,7 @@ def last_attempt(done: Done) -> str:
 
 
 def _on_process(done: Done) -> str:
-    return f" on {done.worker or done.host} pid {done.pid}" if done.host else ""
+    return f" on {_process(done)}" if done.host else ""
 
 
 def why_ended(done: Done, zone: str = "UTC") -> str:
