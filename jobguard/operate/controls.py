@@ -28,6 +28,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Control
 from jobguard.runs.transaction_parts import see
+from jobguard.system.clock import utc_seconds
 
 
 def pause(
@@ -49,7 +50,7 @@ def pause(
         raise ConfigurationError("a pause needs a reason")
     now = store_time(client)
     if until is not None and until <= now:
-        raise ConfigurationError(f"a pause until {until:%Y-%m-%dT%H:%M:%SZ} would end in the past")
+        raise ConfigurationError(f"a pause until {utc_seconds(until)} would end in the past")
 
     def begin(control: Control) -> Control:
         if not control.pauses(now):

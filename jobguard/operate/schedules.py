@@ -50,6 +50,7 @@ from jobguard.runs.records.schedule import (
 )
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import Seen, see
+from jobguard.system.clock import utc_seconds
 
 _CHANGES = ("change", "remove", "install", "withdraw")
 # This is the store's limit of 1.5 MiB, less some room for keys.
@@ -72,7 +73,7 @@ class PauseChanged(ScheduleChanged):
     """Another operator has changed the job's pause after the caller saw it, so nothing was written."""
 
     def __init__(self, now: observe.Schedule) -> None:
-        until = f" until {now.paused_until:%Y-%m-%dT%H:%M:%SZ}" if now.paused_until else ""
+        until = f" until {utc_seconds(now.paused_until)}" if now.paused_until else ""
         how = f"paused by {now.paused_by}{until}: {now.paused_why}" if now.paused else "resumed meanwhile"
         JobguardError.__init__(self, f"{now.job} was {how}")
         self.now = now

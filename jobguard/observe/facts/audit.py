@@ -22,6 +22,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control, StoredSchedule
+from jobguard.system.clock import utc_seconds
 
 # The audit entries of these actions contain a schedule.
 _DEFINING = frozenset(("install", "withdraw", "add", "change", "remove"))
@@ -157,7 +158,7 @@ def _what(record: Audit, longest: int | None = None) -> str:
         case "take over" | "roll back" | "rewind":
             return f"from {record.before} to {record.after}"
         case "pause" if pause := _pause(record):
-            return f"until {pause.until:%Y-%m-%dT%H:%M:%SZ}" if pause.until else "until it is resumed"
+            return f"until {utc_seconds(pause.until)}" if pause.until else "until it is resumed"
         case "run again":
             return f"the run of {record.before}, as the run of {record.after}"
         case "trigger":

@@ -1,14 +1,15 @@
 """The audit log tells people and programs who changed what, when and why."""
 
 import html
-from datetime import timedelta
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
 
 import pytest
 from flask import Flask, url_for
 from flask.testing import FlaskClient
 from msgspec.structs import replace
 
-from jobguard import Client, schedules
+from jobguard import Client, ConfigurationError, schedules
 from jobguard.etcd.txn import put_op
 from jobguard.observe import audit, locks, schedule_changes
 from jobguard.operate.audited import Actor
@@ -53,6 +54,20 @@ def test_each_kind_of_change_says_what_it_did(client: Client, pages: FlaskClient
     assert "hunter2" not in page + api.get("/api/v1/audit").text
     assert "it hangs" in page
     assert 'href="/config/value?key=batch"' in page
+
+
+def test_the_end_of_a_pause_is_shown_in_utc_whichever_zone_it_was_given_in(
+    client: Client, api: FlaskClient
+) -> None:
+    morning = datetime(2099, 12, 1, 6, tzinfo=ZoneInfo("Europe/Berlin"))
+    schedules.add(client, "nightly", schedules.Definition(task="t", every_seconds=60), actor=ANN)
+    (seen,) = schedules.list(client).items
+    schedules.pause(client, "nightly", actor=BOB, until=morning)
+    assert api.get("/api/v1/audit").json["items"][0]["what"] == "until 2099-12-01T05:00:00Z"
+    with pytest.raises(schedules.ScheduleChanged, match="paused by bob until 2099-12-01T05:00:00Z"):
+        schedules.resume(client, "nightly", actor=ANN, revision=seen.etag)
+    with pytest.raises(ConfigurationError, match="until 2020-12-01T05:00:00Z would end in the past"):
+        schedules.pause(client, "nightly", actor=BOB, until=morning.replace(year=2020))
 
 
 def test_an_edit_has_links_to_its_job_and_its_revert(client: Client, pages: FlaskClient, app: Flask) -> None:
