@@ -107,44 +107,40 @@ def finish(
     With `kept_open`, from `waiting_record`, that record is written instead of the verdict.
     `account` says which subtasks the task has sent.
     """
-    late_verdict = done if counts_late else _without_claim(done)
-    attempt_record = with_output
-    if attempt and traceback:
-        attempt_record = msgspec.structs.replace(attempt_record or attempt, traceback=traceback)
     active = keys.active(occurrence)
     waiting = kept_open.waiting if kept_open else None
+    ended = (
+        _ended_attempt(attempt, with_output, traceback, waiting, done.finished) if attempt else with_output
+    )
+    late_verdict = done if counts_late else _without_claim(done)
+
     if kept_open and waiting and attempt:
-        outcome = Outcome.REPLACED if waiting.workflow else Outcome.RETURNED
-        attempt_record = msgspec.structs.replace(
-            attempt_record or attempt, outcome=outcome, ended=done.finished
-        )
         writes = _keep_open(keys, occurrence, kept_open, counts_as_running=waiting.counts_as_running)
     else:
         writes = put_verdict(keys, occurrence, done)
     # If subtasks fail, a repeat must send them again, and not resume after them.
     if has_checkpoint and done.verdict is Verdict.RAN and not (waiting and waiting.workflow):
         writes += (delete_op(keys.checkpoint(occurrence)),)
-    writes += put_attempt(keys, occurrence, attempt_record)
-    writes += (put_op(keys.open_account(occurrence), encode(account)),) if account else ()
+    writes += put_attempt(keys, occurrence, ended)
+    if account:
+        writes += (put_op(keys.open_account(occurrence), encode(account)),)
 
     def if_claim_is_gone() -> Ops:
-        late_writes = writes if counts_late else put_verdict(keys, occurrence, late_verdict)
-        without_lease = (_without_lease(keys, occurrence, attempt, late_writes),) if attempt else ()
-        superseded = (_if_superseded(keys, done, attempt, attempt_record),) if attempt and is_complete else ()
-        read_attempt = (get_op(keys.attempt(occurrence, done.n, done.r)),) if kept_open else ()
-        return get_op(keys.done(occurrence)), get_op(active), *superseded, *without_lease, *read_attempt
+        ops = [get_op(keys.done(occurrence)), get_op(active)]
+        if attempt and is_complete:
+            ops.append(_if_superseded(keys, done, attempt, ended))
+        if attempt:
+            late_writes = writes if counts_late else put_verdict(keys, occurrence, late_verdict)
+            ops.append(_without_lease(keys, occurrence, attempt, late_writes))
+        if kept_open:
+            ops.append(get_op(keys.attempt(occurrence, done.n, done.r)))
+        return tuple(ops)
 
     def read(answer: TxnResponse) -> Written | ClaimGone:
         if answer.succeeded:
             return Written(answer.revision)
-        # The run has no verdict if it was kept open. Then only its attempt shows an earlier success.
-        *_, last_read = keys_read(answer)
-        stored = last_read if kept_open else None
-        if stored and attempt_record and stored.value == encode(attempt_record):
-            return Written(stored.mod_revision)
-        return _read_without_claim(
-            answer, done, counts=bool(attempt) and late_verdict.verdict is done.verdict
-        )
+        may_write_late = attempt is not None and late_verdict.verdict is done.verdict
+        return _read_without_claim(keys, occurrence, answer, done, ended, may_write_late=may_write_late)
 
     return Transaction(
         compare=(compare_created(active, token),),
@@ -155,6 +151,19 @@ def finish(
     )
 
 
+def _ended_attempt(
+    claimed: Attempt, with_output: Attempt | None, traceback: str, waiting: Waiting | None, at: datetime
+) -> Attempt | None:
+    """Return the attempt's record after its task has ended, or None if it stays as the claim wrote it."""
+    ended = with_output
+    if traceback:
+        ended = msgspec.structs.replace(ended or claimed, traceback=traceback)
+    if waiting:
+        outcome = Outcome.REPLACED if waiting.workflow else Outcome.RETURNED
+        ended = msgspec.structs.replace(ended or claimed, outcome=outcome, ended=at)
+    return ended
+
+
 def _keep_open(
     keys: Keys, occurrence: Occurrence, record: Open, *, counts_as_running: bool
 ) -> tuple[RequestOp, ...]:
@@ -163,15 +172,30 @@ def _keep_open(
     return (write,) if counts_as_running else (write, delete_op(keys.running(occurrence)))
 
 
-def _read_without_claim(answer: TxnResponse, done: Done, *, counts: bool) -> Written | ClaimGone:
-    """Read the answer to a `finish` whose claim was gone. `counts` says that a late write has our verdict."""
-    verdict_kv, holder_kv, *_ = keys_read(answer)
-    verdict = see(verdict_kv, Done)
-    holder = see(holder_kv, Active)
+def _read_without_claim(
+    keys: Keys,
+    occurrence: Occurrence,
+    answer: TxnResponse,
+    done: Done,
+    ended: Attempt | None,
+    *,
+    may_write_late: bool,
+) -> Written | ClaimGone:
+    """Read the answer to a `finish` whose claim was gone.
+
+    `may_write_late` says that the transaction writes our own verdict also after the lease has expired.
+    """
+    stored = {kv.key: kv for kv in keys_read(answer) if kv}
+    # The run has no verdict if it was kept open. Then only its attempt shows an earlier success.
+    attempt = stored.get(keys.attempt(occurrence, done.n, done.r))
+    if attempt and ended and attempt.value == encode(ended):
+        return Written(attempt.mod_revision)
+    verdict = see(stored.get(keys.done(occurrence)), Done)
+    holder = see(stored.get(keys.active(occurrence)), Active)
     if verdict and verdict.record.nonce == done.nonce and verdict.record.verdict is done.verdict:
         # An earlier sending had succeeded.
         return Written(verdict.mod_revision)
-    if counts and _has_written_late(answer):
+    if may_write_late and _has_written_late(answer):
         return Written(answer.revision)
     return ClaimGone(holder.record if holder else None, verdict.record if verdict else None)
 
