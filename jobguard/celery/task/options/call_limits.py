@@ -25,7 +25,7 @@ Invariant: a body that lost its key never counts as completed, except as `_count
 import math
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -81,6 +81,13 @@ _AFTER_OTHER_WORK_S = 5.0
 _AFTER_FULL_S = 1.0
 
 
+def _growing_pauses() -> Iterator[float]:
+    pause_s = _PAUSE_FIRST_S
+    while True:
+        yield pause_s
+        pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+
+
 @dataclass(frozen=True, slots=True)
 class HeldKey:
     key: bytes
@@ -133,35 +140,38 @@ class LimitedCall:
         """
         settings = self.process.settings
         began = time.monotonic()
-        pause = _PAUSE_FIRST_S
+        pauses = _growing_pauses()
         old_completion = 0
         # An earlier delivery of this call may stay in the queue until its lease expires.
         longest_s = settings.claim_timeout + settings.session_ttl
         while True:
             lease = self.process.lease_to_claim_on(time.monotonic() + settings.claim_timeout)
             line = self._enter(lease, old_completion)
-            if line is not None and line.ours is not None:
+            if line and line.ours:
                 line = self._wait(line, line.ours, lease, began + self.option.wait)
-            if line is not None and line.ours is not None:
-                return HeldKey(
-                    line.ours.key, line.ours.token, lease, line.ours.lease == lease.lock_lease != 0
-                )
-            if line is not None:
-                if any(self._is_on_lock_lease(call) for call in line.turns):
-                    longest_s = settings.claim_timeout + lock_leases.TTLS * settings.session_ttl
-                if done := self._completed_already(line.completed):
-                    return done
-                over = line.completed.mod_revision if line.completed else 0
-                if over != old_completion:
-                    # The last completion kept this call out, but its window is over. Enter again, and have
-                    # the store ignore that completion.
-                    old_completion = over
-                    continue
-                full = len(line.turns) >= self.option.at_most
-                if (full and not self._follows_itself(line, lease)) or time.monotonic() >= began + longest_s:
-                    self._give_up(line.turns)
-            time.sleep(pause)
-            pause = min(2 * pause, _PAUSE_MAX_S)
+            if line is None:
+                # The worker's lease or this call's entry is gone, so enter again.
+                time.sleep(next(pauses))
+                continue
+            if ours := line.ours:
+                is_on_lock_lease = lease.lock_lease != 0 and ours.lease == lease.lock_lease
+                return HeldKey(ours.key, ours.token, lease, is_on_lock_lease)
+
+            # This call was kept out, either by a completed call or by the calls in the queue.
+            if any(self._is_on_lock_lease(call) for call in line.turns):
+                longest_s = settings.claim_timeout + lock_leases.TTLS * settings.session_ttl
+            if done := self._completed_already(line.completed):
+                return done
+            last_completion = line.completed.mod_revision if line.completed else 0
+            if last_completion != old_completion:
+                # The window of that completion is over. Enter again, and have the store ignore it.
+                old_completion = last_completion
+                continue
+            is_full = len(line.turns) >= self.option.at_most
+            is_taken_by_others = is_full and not self._follows_itself(line, lease)
+            if is_taken_by_others or time.monotonic() >= began + longest_s:
+                self._give_up(line.turns)
+            time.sleep(next(pauses))
 
     def count_start(self) -> None:
         """Return when the rate lets the body start. Raises Ignore or Reject if the call comes again later."""
