@@ -34,25 +34,38 @@ class WantedDefinition:
 
 def revert(client: Client, job: str, revision: int) -> WantedDefinition:
     """Decide how to revert the job's first edit after `revision`. Raises NotFound if there is none."""
-    entry = next_change(Reader(client), Keys(client.namespace), job, revision)
+    keys = Keys(client.namespace)
+    entry = next_change(Reader(client), keys, job, revision)
     if entry is None or not (entry.before and entry.after):
         raise observe.NotFound(f"the audit log has no edit of {job} after revision {revision}")
     edited = decode(entry.after.encode(), StoredSchedule)
     present = defined(client, job).record
-    if (stored := client.get(Keys(client.namespace).schedule(job))) and stored.create_revision > revision:
+    stored = client.get(keys.schedule(job))
+    if stored and stored.create_revision > revision:
         raise observe.NotFound(f"{job} was removed and added again after this edit, so edit it instead")
-    before = _parts(decode(entry.before.encode(), StoredSchedule))
+    original = decode(entry.before.encode(), StoredSchedule)
+    return _without_edit(original, edited, present)
+
+
+def _without_edit(
+    original: StoredSchedule, edited: StoredSchedule, present: StoredSchedule
+) -> WantedDefinition:
+    """Return the `present` definition without the edit that has turned `original` into `edited`."""
+    before = _parts(original)
     after = _parts(edited)
     now = _parts(present)
-    undone = {name: before.get(name) for name in before | after if before.get(name) != after.get(name)}
-    discarded = {name for name, value in undone.items() if now.get(name) not in (value, after.get(name))}
-    later = [
-        change
-        for change in differences(edited, present, arguments=False)
-        if _part_of(change.field, discarded)
-    ]
-    warning = f"This also discards a later edit. {described(later)}." if discarded else ""
-    return WantedDefinition(_joined(now | undone), warning)
+    restored = {name: before.get(name) for name in before | after if before.get(name) != after.get(name)}
+    # A part that has neither its original nor its edited value was edited again.
+    edited_again = {name for name in restored if now.get(name) not in (before.get(name), after.get(name))}
+    warning = _warning(edited, present, edited_again) if edited_again else ""
+    return WantedDefinition(_joined(now | restored), warning)
+
+
+def _warning(edited: StoredSchedule, present: StoredSchedule, parts: set[str]) -> str:
+    """Say which later changes of these parts a revert discards."""
+    later = differences(edited, present, arguments=False)
+    discarded = [change for change in later if _part_of(change.field, parts)]
+    return f"This also discards a later edit. {described(discarded)}."
 
 
 def _parts(record: StoredSchedule) -> dict[str, Any]:
