@@ -1,4 +1,11 @@
-"""The pages that add, change and remove a job. They show what would change before anything does."""
+"""The pages that add, change and remove a job. They show what would change before anything does.
+
+Adding and changing have the same three steps: the form, its preview, and saving. `_Adding` and `_Changing`
+have the parts that differ.
+
+A link with `back=REVISION` skips the form, and previews an earlier definition. That restores a removed job,
+or reverts an edit. If the operator then edits that definition, the form has the revision as `edited_from`.
+"""
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -18,6 +25,7 @@ from jobguard.observe.differences import DST, OVERLAP, FieldChange, differences
 from jobguard.observe.facts.schedules import defined, fires_of
 from jobguard.operate import actions, warnings
 from jobguard.operate.backfills import open_backfills
+from jobguard.operate.definition import Definition
 from jobguard.operate.edits import carry_out
 from jobguard.operate.revert import WantedDefinition, revert
 from jobguard.operate.schedules import (
@@ -59,19 +67,77 @@ class Outlook:
     clocks: list[str]
 
 
+class _Adding:
+    """Adds a job that does not exist, or not any more."""
+
+    plan = None
+
+    def job(self, form: Form) -> str:
+        return form.get("job", "")
+
+    def earlier(self, job: str, revision: int) -> WantedDefinition:
+        """Return what a removed job was."""
+        return WantedDefinition(definition_at(store().client, job, revision))
+
+    def changed_since(self, seen: int | None) -> list[FieldChange]:
+        return []
+
+    def draft(self, job: str, definition: Definition, form: Form) -> Draft:
+        return preview_add(store().client, job, definition, actor=by_form())
+
+    def confirmation(self, edited: observe.Schedule) -> str:
+        return f"{edited.job} was added. A deploy does not remove it."
+
+
+@dataclass(frozen=True, slots=True)
+class _Changing:
+    """Changes the job whose present schedule is `plan`."""
+
+    plan: observe.Schedule
+
+    def job(self, form: Form) -> str:
+        return self.plan.job
+
+    def earlier(self, job: str, revision: int) -> WantedDefinition:
+        """Return what a revert would bring back."""
+        return revert(store().client, job, revision)
+
+    def changed_since(self, seen: int | None) -> list[FieldChange]:
+        """Return what others have changed since the revision `seen`, as far as the audit log has it."""
+        if seen is None or seen == self.plan.revision:
+            return []
+        client = store().client
+        job = self.plan.job
+        before = record_at(client, Keys(client.namespace), job, seen)
+        return differences(before, defined(client, job).record, arguments=True) if before else []
+
+    def draft(self, job: str, definition: Definition, form: Form) -> Draft:
+        return preview_change(
+            store().client, job, definition, actor=by_form(), revision=_revision(self.plan, form)
+        )
+
+    def confirmation(self, edited: observe.Schedule) -> str:
+        back = url_for("definitions.edit", id=edited.id, back=edited.revision - 1)
+        return Markup('{} is changed. <a href="{}">Revert…</a>').format(edited.job, back)
+
+
+type _Mode = _Adding | _Changing
+
+
 @bp.get("/new")
 def new() -> ResponseReturnValue:
     """Show the form. With `job` and `back`, show how to bring back a job as it was at that revision."""
     require_choice("add")
     if "back" in request.args:
         _require_operator()
-    return _preview(None, request.args) if "back" in request.args else _form(None, empty_fields())
+        return _preview(_Adding(), request.args)
+    return _form(_Adding(), empty_fields())
 
 
 @bp.post("/new")
 def add() -> ResponseReturnValue:
     require_choice("add")
-    return _answer(None, request.form)
+    return _answer(_Adding(), request.form)
 
 
 @bp.get("/<id>/edit")
@@ -82,9 +148,9 @@ def edit(id: str) -> ResponseReturnValue:
         return render_template("schedules/of_code.html", plan=plan)
     if "back" in request.args:
         _require_operator()
-        return _preview(plan, request.args)
+        return _preview(_Changing(plan), request.args)
     # The definition is read after its revision. So if it has changed in between, saving is rejected.
-    return _form(plan, fields_of(with_masks(schedules.get(store().client, plan.job))))
+    return _form(_Changing(plan), fields_of(with_masks(schedules.get(store().client, plan.job))))
 
 
 @bp.post("/<id>/edit")
@@ -95,8 +161,8 @@ def change(id: str) -> ResponseReturnValue:
         plan = observe.schedule(store().client, job)
     except observe.NotFound:
         gone = WrongField("job", f"{job} was removed meanwhile; if you continue, you add it again")
-        return _form(None, MultiDict([*form.items(multi=True), ("job", job)]), wrong=gone), 412
-    return _answer(plan, form)
+        return _form(_Adding(), MultiDict([*form.items(multi=True), ("job", job)]), wrong=gone), 412
+    return _answer(_Changing(plan), form)
 
 
 @bp.get("/<id>/remove")
@@ -131,27 +197,27 @@ def remove(id: str) -> ResponseReturnValue:
     return redirect(url_for("schedules.index"), code=303)
 
 
-def _answer(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
-    """Show what would change, show the form again, or save. `plan` is None for a new job."""
+def _answer(mode: _Mode, form: Form) -> ResponseReturnValue:
+    """Show what would change, show the form again, or save."""
     match form.get("step"):
         case "save":
-            return _save(plan, form)
+            return _save(mode, form)
         case "edit":
-            return _form(plan, form)
-    return _preview(plan, form)
+            return _form(mode, form)
+    return _preview(mode, form)
 
 
-def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
+def _preview(mode: _Mode, form: Form) -> ResponseReturnValue:
     client = store().client
     try:
-        draft, raised = _draft(plan, form)
+        draft, raised = _draft(mode, form)
     except REJECTED as error:
-        return _rejected(plan, form, error)
+        return _rejected(mode, form, error)
     edited = carry_out(client, draft, actor=by_form(), dry_run=True)
     known = {schedule.task for schedule in observe.schedules(client, limit=JOBS_MAX).items}
     return render_template(
         "schedules/preview.html",
-        plan=plan,
+        plan=mode.plan,
         job=edited.job,
         edited=edited,
         after=_outlook(draft.after),
@@ -165,36 +231,26 @@ def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
     )
 
 
-def _save(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
+def _save(mode: _Mode, form: Form) -> ResponseReturnValue:
     try:
-        draft, raised = _draft(plan, form)
+        draft, raised = _draft(mode, form)
         edited = carry_out(store().client, draft, actor=by_form())
     except REJECTED as error:
-        return _rejected(plan, form, error)
-    if plan:
-        back = url_for("definitions.edit", id=edited.id, back=edited.revision - 1)
-        flash(Markup('{} is changed. <a href="{}">Revert…</a>').format(edited.job, back), "good")
-    else:
-        flash(f"{edited.job} was added. A deploy does not remove it.", "good")
+        return _rejected(mode, form, error)
+    flash(mode.confirmation(edited), "good")
     if edited.catch_up:
         flash(f"The run due {shortly(edited.catch_up)} starts at once.", "warn")
     warn(raised)
     return redirect(url_for("schedules.show", id=edited.id), code=303)
 
 
-def _draft(plan: observe.Schedule | None, form: Form) -> tuple[Draft, list[ActionWarning]]:
+def _draft(mode: _Mode, form: Form) -> tuple[Draft, list[ActionWarning]]:
     """Decide what the form would change. Its preview and its saving both begin here."""
-    client = store().client
-    job, wanted = _wanted(plan, form)
-    if plan:
-        draft = preview_change(
-            client, job, wanted.definition, actor=by_form(), revision=_revision(plan, form)
-        )
-    else:
-        draft = preview_add(client, job, wanted.definition, actor=by_form())
+    job, wanted = _brought_back(mode, form) if "back" in form else _typed(mode, form)
+    draft = mode.draft(job, wanted.definition, form)
     _require_rights_for(draft)
     discards = [ActionWarning(wanted.warning)] if wanted.warning else []
-    return draft, [*discards, *warnings.of_definition(client, job, wanted.definition)]
+    return draft, [*discards, *warnings.of_definition(store().client, job, wanted.definition)]
 
 
 def _require_operator() -> None:
@@ -210,60 +266,54 @@ def _require_rights_for(draft: Draft) -> None:
         require_choice("change")
 
 
-def _rejected(plan: observe.Schedule | None, form: Form, error: JobguardError) -> ResponseReturnValue:
+def _rejected(mode: _Mode, form: Form, error: JobguardError) -> ResponseReturnValue:
     match error:
         case schedules.ScheduleChanged():
-            return _form(error.now, form), 412
+            return _form(_Changing(error.now), form), 412
         case schedules.ScheduleExists():
-            return _form(plan, form, wrong=WrongField("job", str(error))), 409
-    return _form(plan, form, wrong=error), 422
+            return _form(mode, form, wrong=WrongField("job", str(error))), 409
+    return _form(mode, form, wrong=error), 422
 
 
-def _revision(plan: observe.Schedule | None, form: Form) -> int | None:
+def _revision(plan: observe.Schedule, form: Form) -> int:
     """Return the revision that the operator has seen, or the present one if the first page is a preview."""
-    return seen_revision(form) or (plan.revision if plan else None)
+    return seen_revision(form) or plan.revision
 
 
-def _wanted(plan: observe.Schedule | None, form: Form) -> tuple[str, WantedDefinition]:
-    job = plan.job if plan else form.get("job", "")
-    if "back" in form:
-        return job, _earlier(plan, job, hidden_number(form, "back"))
-    if not (job := job.strip()):
+def _brought_back(mode: _Mode, form: Form) -> tuple[str, WantedDefinition]:
+    """Return the job, and the earlier definition that `back` asks for."""
+    job = mode.job(form)
+    return job, mode.earlier(job, hidden_number(form, "back"))
+
+
+def _typed(mode: _Mode, form: Form) -> tuple[str, WantedDefinition]:
+    """Return the job, and the definition in the form's fields."""
+    job = mode.job(form).strip()
+    if not job:
         raise WrongField("job", "a job needs a name")
     typed = read_definition(form)
     if "edited_from" in form:
         # The masks in the form stand for the secrets of the definition that was to be brought back.
-        source = _earlier(plan, form.get("edited_job", job), hidden_number(form, "edited_from"))
+        source = mode.earlier(form.get("edited_job", job), hidden_number(form, "edited_from"))
         typed = unmasked(typed, source.definition)
     return job, WantedDefinition(typed)
 
 
-def _earlier(plan: observe.Schedule | None, job: str, revision: int) -> WantedDefinition:
-    """Return what a revert would bring back, or for a removed job, what it was."""
-    client = store().client
-    return revert(client, job, revision) if plan else WantedDefinition(definition_at(client, job, revision))
+def _filled_with_earlier(mode: _Mode, form: Form) -> Form:
+    """Turn a form with `back` into one whose fields have that definition, so that it can be edited."""
+    job, wanted = _brought_back(mode, form)
+    kept = {"job": job, "reason": form.get("reason", ""), "edited_job": job, "edited_from": form["back"]}
+    return MultiDict([*kept.items(), *fields_of(with_masks(wanted.definition)).items(multi=True)])
 
 
-def _changed_since(plan: observe.Schedule | None, form: Form) -> list[FieldChange]:
-    """Return what others have changed since the form's revision, as far as the audit log has it."""
-    seen = seen_revision(form)
-    if plan is None or seen in (None, plan.revision):
-        return []
-    client = store().client
-    before = record_at(client, Keys(client.namespace), plan.job, seen or 0)
-    return differences(before, defined(client, plan.job).record, arguments=True) if before else []
-
-
-def _form(plan: observe.Schedule | None, form: Form, *, wrong: JobguardError | None = None) -> str:
+def _form(mode: _Mode, form: Form, *, wrong: JobguardError | None = None) -> str:
     """Render the form with everything that was typed."""
-    theirs = _changed_since(plan, form)
+    theirs = mode.changed_since(seen_revision(form))
     if "back" in form:
-        job, wanted = _wanted(plan, form)
-        kept = {"job": job, "reason": form.get("reason", ""), "edited_job": job, "edited_from": form["back"]}
-        form = MultiDict([*kept.items(), *fields_of(with_masks(wanted.definition)).items(multi=True)])
+        form = _filled_with_earlier(mode, form)
     return render_template(
         "schedules/form.html",
-        plan=plan,
+        plan=mode.plan,
         typed=form,
         wrong=wrong,
         wrong_field=wrong.field if isinstance(wrong, WrongField) else "",
