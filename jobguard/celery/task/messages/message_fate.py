@@ -16,6 +16,7 @@ lost. And a message has at most one successor. test_message_fate.py lists the ex
 import dataclasses
 from dataclasses import dataclass
 from enum import Enum, auto
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -153,6 +154,11 @@ class MessageFacts:
         return (self.unacknowledged and self.redelivered) or self.header.replaces == self.r
 
     @property
+    def is_unknown_to_beats(self) -> bool:
+        """Whether a beat may be unable to send this message again."""
+        return self.header.own_call or self.header.without_store
+
+    @property
     def is_stray(self) -> bool:
         """Whether workers have passed this message on for minutes, and none has found its run."""
         return self.header.passed_on >= _PASSES_OF_STRAY
@@ -204,69 +210,97 @@ def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
 
 
 def _first_row(event: NotRun | Death, message: MessageFacts) -> Fate:
-    header = message.header
-    own_call = message.header.own_call
-    unknown_to_beats = own_call or header.without_store
     match event:
         case Death():
             return _after_death(event, message)
+        case NotRun.CANNOT_CLAIM | NotRun.SOFT_LIMIT | NotRun.HARD_LIMIT:
+            return _after_unanswered_claim(event, message)
+        case NotRun.OTHER_NAMESPACE | NotRun.OTHER_STORE | NotRun.FORMER_STORE | NotRun.NOT_PLANNED:
+            return _for_unknown_run(event, message)
+        case NotRun.IN_USE | NotRun.MUST_WAIT | NotRun.HELD | NotRun.HANDED_BACK | NotRun.NO_ROOM:
+            return _for_later(event, message)
+        case NotRun.ANSWERED:
+            return Fate(MessageAction.DROP)
+        case NotRun.RESULT_MISSING:
+            return Fate(MessageAction.DROP, Callers.RECORDED)
+        case NotRun.OVER:
+            return Fate(MessageAction.DROP, Callers.REVOKE)
 
+
+def _after_unanswered_claim(
+    event: Literal[NotRun.CANNOT_CLAIM, NotRun.SOFT_LIMIT, NotRun.HARD_LIMIT], message: MessageFacts
+) -> Fate:
+    header = message.header
+    # Beats would not replace a redelivery whose run has ended without a result, or that is a retry whose
+    # header lacks `own_call`. So the worker resends these, too.
+    is_irreplaceable = message.is_unknown_to_beats or message.is_redelivery
+    match event:
         # Perhaps only this worker is cut off from the store. A beat would wait half a minute or longer.
         case NotRun.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
-            return _hand_on(message, irreplaceable=unknown_to_beats or message.is_redelivery)
-        # Beats would not replace a redelivery whose run has ended without a result, or that is a retry whose
-        # header lacks `own_call`. So the worker resends these, too.
-        case NotRun.CANNOT_CLAIM if unknown_to_beats or message.is_redelivery:
+            return _hand_on(message, irreplaceable=is_irreplaceable)
+        case NotRun.CANNOT_CLAIM if is_irreplaceable:
             return Fate(MessageAction.RESEND, Callers.WAIT, message.copy, LATER_S)
+        case NotRun.CANNOT_CLAIM:
+            return Fate(MessageAction.DROP)
+
         # A message that was sent without the store is not resent here. It would reach its soft time limit
         # again before its body, and such messages would pile up.
-        case NotRun.SOFT_LIMIT if own_call or message.is_redelivery:
+        case NotRun.SOFT_LIMIT if header.own_call or message.is_redelivery:
             return Fate(MessageAction.RESEND, Callers.WAIT, message.copy, LATER_S, if_unsent=_FAIL)
         case NotRun.HARD_LIMIT if message.celery_requeues:
             return Fate(MessageAction.REQUEUE, Callers.ERROR)
-        case NotRun.HARD_LIMIT if own_call:
+        case NotRun.HARD_LIMIT if header.own_call:
             return Fate(MessageAction.RESEND, Callers.ERROR, header, LATER_S)
         case NotRun.SOFT_LIMIT | NotRun.HARD_LIMIT:
             return _FAIL
 
-        case NotRun.OTHER_NAMESPACE if unknown_to_beats:
+
+def _for_unknown_run(
+    event: Literal[NotRun.OTHER_NAMESPACE, NotRun.OTHER_STORE, NotRun.FORMER_STORE, NotRun.NOT_PLANNED],
+    message: MessageFacts,
+) -> Fate:
+    """Return the fate of a message whose run is not in this worker's store."""
+    # A fanout exchange has given the other workers their own copies.
+    others_have_copies = message.spread is Spread.ALL and not message.is_redelivery
+    match event:
+        case NotRun.OTHER_NAMESPACE if message.is_unknown_to_beats:
             return _pass_on(message)
         # This worker may have a typo in its namespace. The message goes round only briefly, because its
-        # namespace may be gone. A fanout exchange has given the other workers their own copies.
-        case NotRun.OTHER_NAMESPACE if not message.is_stray and (
-            message.is_redelivery or message.spread is not Spread.ALL
-        ):
+        # namespace may be gone.
+        case NotRun.OTHER_NAMESPACE if not (message.is_stray or others_have_copies):
             return _pass_on(message)
+        case NotRun.OTHER_NAMESPACE:
+            return Fate(MessageAction.DROP)
+
         case NotRun.OTHER_STORE:
             return _pass_on(message)
-        case NotRun.NOT_PLANNED if header.without_store and not message.is_stray:
+        case NotRun.NOT_PLANNED if message.header.without_store and not message.is_stray:
             return _pass_on(message, "it was sent without the store, and no beat has planned it yet")
+        # Dropping is safe for FORMER_STORE, too. If that store comes back, its beat sends the run again.
+        case NotRun.NOT_PLANNED | NotRun.FORMER_STORE:
+            return Fate(MessageAction.DROP, Callers.REVOKE)
 
+
+def _for_later(
+    event: Literal[NotRun.IN_USE, NotRun.MUST_WAIT, NotRun.HELD, NotRun.HANDED_BACK, NotRun.NO_ROOM],
+    message: MessageFacts,
+) -> Fate:
+    """Return the fate of a message that cannot run now, but may still have to."""
+    header = message.header
+    match event:
         case NotRun.NO_ROOM:
             return Fate(MessageAction.RESEND, Callers.WAIT, header, FOR_ROOM_S)
         case NotRun.HANDED_BACK if message.unacknowledged:
             return Fate(MessageAction.REQUEUE)
         # This includes IN_USE, because the claim of the other copy may be about to be taken back.
-        case NotRun.IN_USE | NotRun.MUST_WAIT | NotRun.HANDED_BACK if own_call:
+        case NotRun.IN_USE | NotRun.MUST_WAIT | NotRun.HANDED_BACK if header.own_call:
             return Fate(MessageAction.RESEND, Callers.WAIT, header, LATER_S)
         # A beat sends a retry again only if it can prove that the message is lost, which may take long.
-        case NotRun.HELD if own_call or (message.r and message.spread is Spread.ONE):
+        case NotRun.HELD if header.own_call or (message.r and message.spread is Spread.ONE):
             return Fate(MessageAction.RESEND, Callers.WAIT, header, LATER_S, postpones_expiry=True)
         case NotRun.MUST_WAIT | NotRun.HELD:
             return Fate(MessageAction.RETURN_TO_BEAT)
-        case NotRun.RESULT_MISSING:
-            return Fate(MessageAction.DROP, Callers.RECORDED)
-
-        # Dropping is safe for FORMER_STORE, too. If that store comes back, its beat sends the run again.
-        case NotRun.NOT_PLANNED | NotRun.FORMER_STORE | NotRun.OVER:
-            return Fate(MessageAction.DROP, Callers.REVOKE)
-        case (
-            NotRun.CANNOT_CLAIM
-            | NotRun.OTHER_NAMESPACE
-            | NotRun.IN_USE
-            | NotRun.ANSWERED
-            | NotRun.HANDED_BACK
-        ):
+        case NotRun.IN_USE | NotRun.HANDED_BACK:
             return Fate(MessageAction.DROP)
 
 
