@@ -53,6 +53,7 @@ class How(Enum):
 
 # gevent's errors are recognised by name, because gevent may not be installed.
 _GREEN = {"Timeout": How.TIMED_OUT, "GreenletExit": How.KILLED}
+_ENDS_A_POOL_PROCESS = (How.TIMED_OUT, How.KILLED, How.SHUT_DOWN, How.EXITED)
 _NOT_AWAITED = (
     "the task only created a coroutine, so its body has not run: call it with asyncio.run in a plain def task"
 )
@@ -122,25 +123,34 @@ def ending(
     `flagged` is why the body was asked to stop. `refused` says that the store has rejected one of its
     checkpoints.
     """
-    error = "" if end.how in (How.RETURNED, How.IGNORED) else error_text(end.value)
+    how = end.how
+    error = "" if how in (How.RETURNED, How.IGNORED) else error_text(end.value)
+    if end.in_pool_process and how in _ENDS_A_POOL_PROCESS:
+        return Ending(ClaimStep.LEAVE)
+    # A flagged body is lost even if it returned, because its claim may have ended before that.
+    if flagged or how is How.STOPPED:
+        return Ending(ClaimStep.LOSE, reason=f"jobguard stopped it, because {flagged or end.value}")
+    if body.retry_at or (how is How.IGNORED and body.replaced):
+        return Ending(ClaimStep.RETRY)
     # The body may have caught HandedOver, and then ended in another way.
     must_leave = body.asked_to_leave and not (body.replaced or body.workflow)
+    has_caught_hand_over = must_leave and how in (How.RETURNED, How.IGNORED, How.RAISED)
+    if how is How.HANDED_OVER or has_caught_hand_over:
+        return Ending(ClaimStep.HAND_OVER)
+    # A verdict would end the run, and leave the rest of its work undone.
+    if how is How.RAISED and refused:
+        return Ending(ClaimStep.LOSE, reason=f"its claim was gone, and the body raised {error}")
+    if body.skipped:
+        return Ending(ClaimStep.FINISH, Verdict.SKIPPED, body.skipped, ground=body.skip_ground)
+    return _by_outcome(end, body, error, revoked=revoked)
+
+
+def _by_outcome(end: BodyEnd, body: BodyFacts, error: str, *, revoked: bool) -> Ending:
+    """Decide by what the body has returned or raised, when nothing else overrules that."""
     match end.how:
-        case How.TIMED_OUT | How.KILLED | How.SHUT_DOWN | How.EXITED if end.in_pool_process:
-            return Ending(ClaimStep.LEAVE)
-        # A flagged body is lost even if it returned, because its claim may have ended before that.
-        case how if flagged or how is How.STOPPED:
-            return Ending(ClaimStep.LOSE, reason=f"jobguard stopped it, because {flagged or end.value}")
-        case how if body.retry_at or (how is How.IGNORED and body.replaced):
-            return Ending(ClaimStep.RETRY)
-        case how if how is How.HANDED_OVER or (must_leave and how in (How.RETURNED, How.IGNORED, How.RAISED)):
-            return Ending(ClaimStep.HAND_OVER)
-        # A verdict would end the run, and leave the rest of its work undone.
-        case How.RAISED if refused:
-            return Ending(ClaimStep.LOSE, reason=f"its claim was gone, and the body raised {error}")
-        case _ if body.skipped:
-            return Ending(ClaimStep.FINISH, Verdict.SKIPPED, body.skipped, ground=body.skip_ground)
-        case how if how is How.RETURNED or (how is How.IGNORED and body.workflow):
+        case How.RETURNED:
+            return Ending(ClaimStep.FINISH, Verdict.RAN)
+        case How.IGNORED if body.workflow:
             return Ending(ClaimStep.FINISH, Verdict.RAN)
         case How.IGNORED if not body.failure:
             return Ending(
@@ -156,10 +166,10 @@ def ending(
             return Ending(ClaimStep.FINISH, Verdict.FAILED, f"hard time limit: {end.value}", error)
         case How.KILLED if revoked:
             return Ending(ClaimStep.FINISH, Verdict.FAILED, "terminated by a revoke", error)
+        case How.EXITED:
+            return Ending(ClaimStep.LOSE, reason=f"the body raised {error}")
         case _:
-            return Ending(
-                ClaimStep.LOSE, reason=f"the body raised {error}" if end.how is How.EXITED else error
-            )
+            return Ending(ClaimStep.LOSE, reason=error)
 
 
 def run(process: PoolProcess, body: Callable[[], Any], record: Callable[[BodyEnd], None]) -> Any:
