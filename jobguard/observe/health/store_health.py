@@ -298,6 +298,11 @@ def _spare_voters(members: Sequence[Member]) -> int:
     return working - (len(voters) // 2 + 1)
 
 
+def _silent(members: Sequence[Member]) -> list[Member]:
+    """Return the members that do not answer. A new member has no name until it starts, and is left out."""
+    return [member for member in members if member.state == "unreachable" and member.name]
+
+
 def _has_alarm(members: Sequence[Member], kind: Literal["CORRUPT", "NOSPACE"]) -> bool:
     return any(kind in member.alarms for member in members)
 
@@ -307,7 +312,6 @@ def _has_alarm(members: Sequence[Member], kind: Literal["CORRUPT", "NOSPACE"]) -
 
 def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: bool = False) -> Iterator[str]:
     """Yield the steps that make our own store healthy again, the most urgent first."""
-    voters = [member for member in members if not member.learner]
     if any(member.file_is_gone for member in members):
         yield _SAVE_THE_MEMORY
     if strays:
@@ -328,6 +332,12 @@ def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: boo
     yield from _advice_on_hosts(members)
     if is_full and not has_leader:
         yield _MAKE_ROOM
+    yield from _advice_on_membership(members)
+
+
+def _advice_on_membership(members: Sequence[Member]) -> Iterator[str]:
+    """Yield the steps that replace, promote or add a member."""
+    voters = [member for member in members if not member.learner]
     if _has_alarm(members, "CORRUPT"):
         yield "replace the member in the alarm, whose data differs:\n  jobguard cluster member replace NAME"
     for name in [member.called for member in members if member.state == "learner" and member.lag == 0]:
@@ -338,7 +348,7 @@ def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: boo
 
 def _advice_on_lost_members(members: Sequence[Member]) -> Iterator[str]:
     voters = [member for member in members if not member.learner]
-    silent = [member.name for member in members if member.state == "unreachable" and member.name]
+    silent = [member.name for member in _silent(members)]
     with_data = [voter for voter in voters if voter.state != "unreachable" and not voter.empty]
     if silent:
         yield f"start {', '.join(silent)} again, or fix the network"
@@ -375,7 +385,7 @@ def _advice_on_hosts(members: Sequence[Member]) -> Iterator[str]:
 def _etcd_advice(answers: Survey) -> Iterator[str]:
     """Yield the steps for a real etcd, which has other commands."""
     members = answers.members
-    silent = [member.called for member in members if member.state == "unreachable" and member.name]
+    silent = [member.called for member in _silent(members)]
     if silent:
         yield (
             f"start {', '.join(silent)} again, or fix the network; where it runs, add its HTTP address "
@@ -542,7 +552,7 @@ def _diagnosis(store: Cluster) -> tuple[Kind | None, list[Member]]:
         return Kind.SLOW_STORE, []
     if without_file := [member for member in members if member.file_is_gone]:
         return Kind.FILE_GONE, without_file
-    if gone := [member for member in members if member.state == "unreachable" and member.name]:
+    if gone := _silent(members):
         return Kind.NODE_LOST, gone
     if full := [member for member in members if member.disk_full]:
         return Kind.DISK_FULL, full
@@ -551,4 +561,6 @@ def _diagnosis(store: Cluster) -> tuple[Kind | None, list[Member]]:
     # One node is a deliberate choice, but two are no safer than one.
     if sum(not member.learner for member in members) == 2:
         return Kind.TWO_VOTERS, []
-    return None if store.health == "well" else Kind.DEGRADED, []
+    if store.health != "well":
+        return Kind.DEGRADED, []
+    return None, []
