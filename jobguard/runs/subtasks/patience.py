@@ -132,18 +132,22 @@ def _after_patience(name: str, tally: Tally, sight: Sight, now: datetime) -> Ser
     that are still in a queue without a worker are lost whatever has happened before.
     """
     series = tally.senders[name]
-    runs_on = next((holding for holding in tally.holders.values() if name in dict(holding.running)), None)
+    runs_on = _running_holder(tally, name)
     bits = waiting_bits(series)
     queue = f"queue {series.queue!r}" if series.queue else "its queue"
-    has_expired = series.expires is not None and series.expires <= now and not (runs_on or series.doubt)
     is_served = not series.queue or series.queue in sight.served
+    has_backlog = bool(sight.lengths.get(series.queue))
+    has_expired = series.expires is not None and series.expires <= now
+    may_have_started = bool(runs_on or series.doubt)
+    was_seen_by_worker = bool(series.ended or series.lost or series.doubt)
+
     if _has_other_workers(series, sight.lookout.present):
         return _unreported(series, bits, f"a worker that cannot report may be consuming {queue}")
-    if not is_served and sight.lengths.get(series.queue):
+    if has_backlog and not is_served:
         return _lost(series, bits, f"no worker consumes {queue}", Cause.NO_WORKER)
     if doubt := _doubt(series, sight.lookout, queue):
         return _unreported(series, bits, doubt)
-    if has_expired:
+    if has_expired and not may_have_started:
         return _lost(series, bits, EXPIRED, Cause.EXPIRED)
     if runs_on:
         why = f"{runs_on.worker} was still at work when subtasks_timeout had passed"
@@ -151,14 +155,19 @@ def _after_patience(name: str, tally: Tally, sight: Sight, now: datetime) -> Ser
         return _lost(_lost_on(runs_on, name, series, why, Cause.STILL_RUNNING), bits, why)
     if series.doubt and is_served:
         return _unreported(series, bits, series.doubt)
-    if sight.lengths.get(series.queue):
+    if has_backlog:
         return _lost(series, bits, f"they wait behind other work in {queue}", Cause.QUEUED)
     if holder := _busy_holder(tally, now):
         why = f"{holder.worker} has received them, and is busy with other work"
         return _lost(series, bits, why, Cause.RECEIVED)
-    if not (is_served or series.ended or series.lost or series.doubt):
+    if not (is_served or was_seen_by_worker):
         return _unreported(series, bits, f"a worker that jobguard cannot see may have emptied {queue}")
     return _lost(series, bits, f"no worker of {queue} finished the work within subtasks_timeout")
+
+
+def _running_holder(tally: Tally, name: str) -> Holding | None:
+    """Return a worker that is running a subtask of this series."""
+    return next((holding for holding in tally.holders.values() if name in dict(holding.running)), None)
 
 
 def _busy_holder(tally: Tally, now: datetime) -> Holding | None:
