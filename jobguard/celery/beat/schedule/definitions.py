@@ -498,22 +498,36 @@ class Definitions:
         now: datetime,
     ) -> Done | None:
         """Return a verdict for the runs that were due before a job's `new` times, and were never planned."""
-        own = self.code.get(new.job)
         pause = self.controls[new.job]
-        missed = None
-        if calendar:
-            missed = calendar.missed
-        elif own and own.last_sent and not (cursor or own.row or own.is_taken_over):
-            missed = former_beat.unsent(new, own.last_sent, now)
-        elif own and old and cursor and new.since != old.record.since:
-            planned = max(cursor.record.nominal, own.last_sent or cursor.record.nominal)
-            missed = left_behind(old.record, new, planned, now)
-        elif own and not old and cursor and self._is_back_after_mistake(new, now):
-            planned = max(cursor.record.nominal, own.last_sent or cursor.record.nominal)
-            missed = while_gone(new, planned, now)
-        if missed and cursor and is_from_backup(cursor.record, self.store.cluster):
+        missed = calendar.missed if calendar else self._missed_runs(new, old, cursor, now)
+        if missed is None:
+            return None
+        if cursor and is_from_backup(cursor.record, self.store.cluster):
             return msgspec.structs.replace(missed, reason=RESTORED, ground=Ground.RESTORED)
-        return missed and unless_kept_back(missed, new.delay, pause.record if pause else Control(), self.hold)
+        return unless_kept_back(missed, new.delay, pause.record if pause else Control(), self.hold)
+
+    def _missed_runs(
+        self,
+        new: StoredSchedule,
+        old: Seen[StoredSchedule] | None,
+        cursor: Seen[Cursor] | None,
+        now: datetime,
+    ) -> Done | None:
+        """Find the runs that a job of the code has missed while it was migrated, moved or withdrawn."""
+        own = self.code.get(new.job)
+        if own is None:
+            return None
+        if cursor is None:
+            # This store has never planned the job, but the beat before jobguard may have sent it.
+            if own.last_sent and not (own.row or own.is_taken_over):
+                return former_beat.unsent(new, own.last_sent, now)
+            return None
+        planned = max(cursor.record.nominal, own.last_sent or cursor.record.nominal)
+        if old and new.since != old.record.since:
+            return left_behind(old.record, new, planned, now)
+        if not old and self._is_back_after_mistake(new, now):
+            return while_gone(new, planned, now)
+        return None
 
     def _is_back_after_mistake(self, new: StoredSchedule, now: datetime) -> bool:
         # A job whose rename is undone has had its runs under the other name.
