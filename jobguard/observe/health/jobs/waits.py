@@ -37,6 +37,15 @@ class _Facts:
     jobs: Mapping[str, JobHealth]
 
 
+@dataclass(frozen=True, slots=True)
+class _Wait:
+    """A run that is held up by the run `awaited` of the job `leader`. That is None if no beat plans one."""
+
+    record: Open
+    leader: str
+    awaited: Occurrence | None
+
+
 def problems_of_waits(
     reader: Reader,
     waiting: Sequence[Open],
@@ -53,18 +62,25 @@ def problems_of_waits(
         with_subtasks=frozenset(run.occurrence.original for run in runs if run.waits_for),
         jobs=jobs,
     )
-    found: dict[str, tuple[Open, str, Occurrence | None]] = {}
-    # A job shows its oldest run that is stuck. One that only waits for subtasks comes last.
+    waits = _wait_of_each_job(waiting, facts)
+    may_repeat = _may_repeat(reader, {wait.awaited for wait in waits.values() if wait.awaited}, facts)
+    for name, wait in waits.items():
+        job = jobs.get(name) or JobHealth(job=name, state="new")
+        run = wait.awaited
+        obstacle = Obstacle(wait.leader, run.nominal if run else None, run in may_repeat)
+        if problem := _problem(job, wait.record, obstacle, facts, now):
+            yield problem
+
+
+def _wait_of_each_job(waiting: Sequence[Open], facts: _Facts) -> dict[str, _Wait]:
+    """Choose each job's oldest run that is stuck. A run that only waits for subtasks comes last."""
+    waits: dict[str, _Wait] = {}
     for record in sorted(waiting, key=lambda run: run.nominal):
         for leader, run in _roots(record, facts, {record.occurrence.original}):
-            if record.job not in found or found[record.job][2] in facts.with_subtasks:
-                found[record.job] = record, leader, run
-    may_repeat = _may_repeat(reader, {run for *_, run in found.values() if run}, facts)
-    for name, (record, leader, run) in found.items():
-        job = jobs.get(name) or JobHealth(job=name, state="new")
-        obstacle = Obstacle(leader, run.nominal if run else None, run in may_repeat)
-        if problem := _problem(job, record, obstacle, facts, now):
-            yield problem
+            chosen = waits.get(record.job)
+            if chosen is None or chosen.awaited in facts.with_subtasks:
+                waits[record.job] = _Wait(record, leader, run)
+    return waits
 
 
 def _roots(record: Open, facts: _Facts, seen: set[Occurrence]) -> Iterator[tuple[str, Occurrence | None]]:
@@ -92,16 +108,7 @@ def _is_stuck(run: Occurrence, facts: _Facts) -> bool:
 
 def _may_repeat(reader: Reader, runs: set[Occurrence], facts: _Facts) -> set[Occurrence]:
     """Return the ended runs that can be repeated, and whose work is not likely to be done already."""
-    ended = [
-        run
-        for run in runs
-        if run.job in facts.jobs
-        and not (period := facts.periods[run]).is_under_way
-        and period.verdicts
-        and not any(done.verdict in (Verdict.UNRECORDED, Verdict.UNCLAIMED) for done in period.verdicts)
-        and not any(time > run.nominal for time in facts.jobs[run.job].started_by_hand)
-        and facts.jobs[run.job].kind not in (Kind.UNRECORDED, Kind.RESTORED)
-    ]
+    ended = [run for run in runs if _has_ended_undone(run, facts)]
     leaders = sorted({run.job for run in ended})
     latest = reader.read_each(last_keys(reader.keys.prefix("done", job), _SEARCHED) for job in leaders)
     triggered = {
@@ -109,6 +116,20 @@ def _may_repeat(reader: Reader, runs: set[Occurrence], facts: _Facts) -> set[Occ
         for job, kvs in zip(leaders, latest, strict=True)
     }
     return {run for run in ended if (triggered[run.job] or run.nominal) <= run.nominal}
+
+
+def _has_ended_undone(run: Occurrence, facts: _Facts) -> bool:
+    """Whether a run has ended, and neither its verdicts nor its job's health suggest that it was done."""
+    job = facts.jobs.get(run.job)
+    if job is None:
+        return False
+    period = facts.periods[run]
+    if period.is_under_way or not period.verdicts:
+        return False
+    may_have_run = any(done.verdict in (Verdict.UNRECORDED, Verdict.UNCLAIMED) for done in period.verdicts)
+    was_started_by_hand = any(time > run.nominal for time in job.started_by_hand)
+    is_job_in_doubt = job.kind in (Kind.UNRECORDED, Kind.RESTORED)
+    return not (may_have_run or was_started_by_hand or is_job_in_doubt)
 
 
 def _was_triggered(done: Done) -> bool:
