@@ -282,26 +282,19 @@ class Start(ABC):
                     self.joined = other_run
                     me = self._candidate(me.lease, me.seen)
                     continue
-                has_other_host_lapsed = situation.lapsed not in ("", self.former, me.nonce)
-                if self._was_cut_off.is_set() and has_other_host_lapsed:
+                if self._may_holder_return(situation, me):
                     self._let_holder_return(situation, me)
                     continue
-                holder = msgspec.structs.replace(me.holder, since=self.client.store_time())
-                me = replace(me, seen=me.seen or situation.has_open(me.nominal), holder=holder)
-                if self.again and situation.has_open(me.nominal):
-                    self._repeated = situation.done
+                me = self._having_seen(situation, me)
                 step = host_runs.next_step(self.keys, situation, me)
                 if isinstance(step, host_runs.Proceed):
                     self.former = me.nonce
-                    me = replace(me, token=step.token, holder=situation.holder_of(me.nominal) or holder)
+                    me = replace(me, token=step.token, holder=situation.holder_of(me.nominal) or me.holder)
                     return Turn(self, me, session, step.token, found=situation)
                 self._note_other_hosts(situation, me)
                 match step:
-                    case host_runs.Leave(done=Done(verdict=Verdict.RAN) as done) if done == self._repeated:
-                        why = f"the repeat of {self.name!r} was stopped by an operator"
-                        return Ended(why, warning=why, undone=True)
                     case host_runs.Leave():
-                        return self._ended(step)
+                        return self._leave(step)
                     case host_runs.Refuse(why):
                         raise ConfigurationError(why)
                     case host_runs.Write(transaction):
@@ -324,12 +317,34 @@ class Start(ABC):
             self._hand_over(me)
         return Ended("the wait was cancelled")
 
+    def _having_seen(self, situation: host_runs.Situation, me: host_runs.Candidate) -> host_runs.Candidate:
+        """Remember whether the run is open, and return the candidate as it would claim the run now."""
+        holder = msgspec.structs.replace(me.holder, since=self.client.store_time())
+        is_open = situation.has_open(me.nominal)
+        if self.again and is_open:
+            self._repeated = situation.done
+        return replace(me, seen=me.seen or is_open, holder=holder)
+
+    def _leave(self, step: host_runs.Leave) -> Ended:
+        done = step.done
+        # A repeat that was stopped leaves the run with the verdict that it had before.
+        was_repeat_stopped = done is not None and done.verdict is Verdict.RAN and done == self._repeated
+        if was_repeat_stopped:
+            why = f"the repeat of {self.name!r} was stopped by an operator"
+            return Ended(why, warning=why, undone=True)
+        return self._ended(step)
+
     def _hand_over(self, me: host_runs.Candidate) -> None:
         """Offer this process's run to the others. If that fails, they still continue it, as a lost one."""
         with suppress(JobguardError):
             at = self.client.store_time()
             while step := host_runs.hand_over(self.keys, self.read(me.nominal), me, at):
                 step.send(self.client)
+
+    def _may_holder_return(self, situation: host_runs.Situation, me: host_runs.Candidate) -> bool:
+        """Whether another host's claim has lapsed, and this process was cut off from the store, too."""
+        has_other_host_lapsed = situation.lapsed not in ("", self.former, me.nonce)
+        return self._was_cut_off.is_set() and has_other_host_lapsed
 
     def _let_holder_return(self, situation: host_runs.Situation, me: host_runs.Candidate) -> None:
         """Give a running function time to claim its run again, because the store may have hung for all."""
