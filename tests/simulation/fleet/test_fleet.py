@@ -4,12 +4,15 @@ They live in processes of their own, where the standard library is replaced. `ma
 more.
 """
 
+import builtins
+import dis
 import json
 import os
 import subprocess
 import sys
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -65,3 +68,10 @@ def test_planted_bugs_are_found(name: str) -> None:
 def test_a_planted_bug_fits_the_code(bug: Any) -> None:
     """If this fails, a change has moved the lines that the bug changes: move them in `bugs.py`, too."""
     assert bug.code()
+
+
+@pytest.mark.parametrize("bug", BUGS.values(), ids=BUGS)
+def test_a_planted_bug_uses_only_names_that_its_module_has(bug: Any) -> None:
+    """After a rename, the bug would otherwise raise NameError instead of doing what its story says."""
+    used = {step.argval for step in dis.get_instructions(bug.code()) if step.opname == "LOAD_GLOBAL"}
+    assert not used - vars(import_module(bug.module)).keys() - vars(builtins).keys()
