@@ -62,7 +62,7 @@ def _has_worked(done: Done) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Proceed:
+class PlanNow:
     """Plan the run as if it had just become due."""
 
 
@@ -80,7 +80,7 @@ class Supersede:
     by: datetime
 
 
-WaitStep = DoNothing | Proceed | Narrow | Supersede | End
+WaitStep = DoNothing | PlanNow | Narrow | Supersede | End
 
 
 def awaiting(record: Open, after: After, now: datetime) -> Open:
@@ -132,7 +132,7 @@ def decide(
         return End(Verdict.SKIPPED, control.skip_reason, ground=Ground.PAUSED)
     if not pending:
         # Otherwise the run's new deadline could pass during the hold.
-        return DoNothing() if is_held else Proceed()
+        return DoNothing() if is_held else PlanNow()
     if later_alike:
         return Supersede(later_alike)
     after = record.after | {job: period.successor for job, period in pending.items() if period.successor}

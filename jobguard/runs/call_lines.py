@@ -26,7 +26,7 @@ from jobguard.etcd.txn import delete_op, put_op, ranges_read
 from jobguard.etcd.wire import TxnResponse
 from jobguard.runs import call_rates
 from jobguard.runs.call_limits import KEY_OF_RUN, QueuedCall
-from jobguard.runs.call_rates import Limit, Room
+from jobguard.runs.call_rates import Limit, QueueRoom
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.transaction_parts import Transaction
@@ -44,11 +44,11 @@ _PAUSE_MAX_S = 1.0
 _USED_UP_PAUSE_MAX_S = 30.0
 # A request deletes, writes and reads this many of each. A rate takes two reads, and etcd allows 128 in all.
 _PER_REQUEST = 30
-_NOT_READ = Room((), 0)
+_NOT_READ = QueueRoom((), 0)
 
 
 @dataclass(eq=False, slots=True)
-class Call[M]:
+class WaitingCall[M]:
     """A waiting call of the key `name`. A lower `priority` starts first, as on Redis."""
 
     message: M
@@ -70,7 +70,7 @@ class Ticket[M]:
     limit: Limit
     nonce: str
     place: bytes
-    run: Call[M] | None
+    run: WaitingCall[M] | None
     granted_at: float = math.inf
     passes_on: bool = False
 
@@ -84,7 +84,7 @@ class Round[M]:
     reads: tuple[tuple[str, Limit], ...] = ()
     lease: int = 0
 
-    def transaction(self, keys: Keys, worker: QueuedCall, now: datetime) -> Transaction[list[Room]]:
+    def transaction(self, keys: Keys, worker: QueuedCall, now: datetime) -> Transaction[list[QueueRoom]]:
         """`worker` is the record of a ticket, as far as all of this worker's tickets have it in common."""
         changes = [delete_op(ticket.place) for ticket in self.deletes]
         for ticket in self.writes:
@@ -92,7 +92,7 @@ class Round[M]:
             changes.append(put_op(ticket.place, encode(turn), self.lease))
         reads = [call_rates.reads(keys, name, limit, now.timestamp()) for name, limit in self.reads]
 
-        def read(answer: TxnResponse) -> list[Room]:
+        def read(answer: TxnResponse) -> list[QueueRoom]:
             found = iter(ranges_read(answer)[len(changes) :])
             return [
                 call_rates.room(limit, now.timestamp(), *itertools.islice(found, len(ops)))
@@ -108,10 +108,10 @@ class _Line[M]:
 
     name: str
     limit: Limit
-    calls: list[tuple[int, int, Call[M]]] = field(default_factory=list)
-    runs: list[Call[M]] = field(default_factory=list)
+    calls: list[tuple[int, int, WaitingCall[M]]] = field(default_factory=list)
+    runs: list[WaitingCall[M]] = field(default_factory=list)
     tickets: list[Ticket[M]] = field(default_factory=list)
-    seen: Room = _NOT_READ
+    seen: QueueRoom = _NOT_READ
     moved_at: float = 0.0
 
     @property
@@ -119,7 +119,7 @@ class _Line[M]:
         return bool(self.calls) and all(ticket.run for ticket in self.tickets)
 
     @property
-    def waiting_runs(self) -> list[Call[M]]:
+    def waiting_runs(self) -> list[WaitingCall[M]]:
         return [*(ticket.run for ticket in self.tickets if ticket.run), *self.runs]
 
     @property
@@ -154,7 +154,7 @@ class Lines[M]:
 
     # --- calls ---
 
-    def add(self, call: Call[M]) -> None:
+    def add(self, call: WaitingCall[M]) -> None:
         line = self._lines.get(call.name) or self._lines.setdefault(call.name, _Line(call.name, call.limit))
         if call.is_run:
             line.runs.append(call)
@@ -162,7 +162,7 @@ class Lines[M]:
             heapq.heappush(line.calls, (call.priority, next(self._numbers), call))
         self._file(line)
 
-    def remove(self, calls: Collection[Call[M]]) -> None:
+    def remove(self, calls: Collection[WaitingCall[M]]) -> None:
         """Take waiting calls out of their lines, and give up the tickets that no call needs any more."""
         gone = set(calls)
         for line in filter(None, map(self._lines.get, dict.fromkeys(call.name for call in calls))):
@@ -215,7 +215,7 @@ class Lines[M]:
         del self._garbage[:_PER_REQUEST]
         return taken
 
-    def learn(self, sent: Round[M], rooms: Sequence[Room] | None, now: float) -> None:
+    def learn(self, sent: Round[M], rooms: Sequence[QueueRoom] | None, now: float) -> None:
         """Note the store's answer, or None if there was none."""
         if rooms is None:
             self._failed_at = now
@@ -243,7 +243,7 @@ class Lines[M]:
             tickets.append(self._new_ticket(next(iter(self._wanting)), lease, None))
         return tickets
 
-    def _new_ticket(self, line: _Line[M], lease: int, run: Call[M] | None) -> Ticket[M]:
+    def _new_ticket(self, line: _Line[M], lease: int, run: WaitingCall[M] | None) -> Ticket[M]:
         nonce = self._new_nonce()
         place = self._keys.turn(line.name, lease, nonce + KEY_OF_RUN if run else nonce)
         ticket = Ticket(line.name, line.limit, nonce, place, run)
@@ -252,7 +252,7 @@ class Lines[M]:
         self._file(line)
         return ticket
 
-    def _judge(self, line: _Line[M], room: Room, now: float) -> None:
+    def _judge(self, line: _Line[M], room: QueueRoom, now: float) -> None:
         if (room.places, room.slots) != (line.seen.places, line.seen.slots):
             line.moved_at = now
         line.seen = room
@@ -270,7 +270,7 @@ class Lines[M]:
 
     # --- the pool ---
 
-    def next_start(self, now: float, size: int) -> tuple[Call[M], Ticket[M]] | None:
+    def next_start(self, now: float, size: int) -> tuple[WaitingCall[M], Ticket[M]] | None:
         """Return a call to give to the pool now, with its ticket. Call `ended` for that ticket later."""
         has_room = len(self._in_pool) < size
         ticket = next(
@@ -347,12 +347,12 @@ class Lines[M]:
             del self._lines[line.name]
 
 
-def _is_ahead_of_waiting_run[M](ticket: Ticket[M], room: Room) -> bool:
+def _is_ahead_of_waiting_run[M](ticket: Ticket[M], room: QueueRoom) -> bool:
     behind = room.places[max(room.places.index(ticket.place), room.slots) :]
     return not ticket.run and any(place.endswith(KEY_OF_RUN.encode()) for place in behind)
 
 
-def _next_read_at(room: Room, quiet_s: float, now: float) -> float:
+def _next_read_at(room: QueueRoom, quiet_s: float, now: float) -> float:
     if room.slots <= 0:
         return now + min(max(room.free_in_s, _PAUSE_MIN_S), _USED_UP_PAUSE_MAX_S)
     pause_s = min(max(_PAUSE_SHARE * quiet_s, _PAUSE_MIN_S), _PAUSE_MAX_S)

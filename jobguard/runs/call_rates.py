@@ -41,7 +41,7 @@ class Limit:
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class QueueRoom:
     """The queue of a key at one moment. The first `slots` of its entries, the `places`, may start.
 
     If recent starts take up slots, the first of those is free again in `free_in_s`.
@@ -64,17 +64,17 @@ def reads(keys: Keys, name: str, limit: Limit, now: float) -> tuple[RequestOp, .
     return entries, get_op(oldest, prefix_end(keys.prefix("starts", name)))
 
 
-def room(limit: Limit, now: float, entries: Iterable[KeyValue], counts: Iterable[KeyValue] = ()) -> Room:
+def room(limit: Limit, now: float, entries: Iterable[KeyValue], counts: Iterable[KeyValue] = ()) -> QueueRoom:
     places = tuple(kv.key for kv in sorted(entries, key=lambda kv: kv.create_revision))
     recent = {int(kv.key.rpartition(b"/")[2]) / 1000: int(kv.version) for kv in counts}
     free_in_s = min(recent) + limit.per_s - now if recent else 0.0
-    return Room(places, limit.at_most - sum(recent.values()), max(free_in_s, 0.0))
+    return QueueRoom(places, limit.at_most - sum(recent.values()), max(free_in_s, 0.0))
 
 
-def enter(keys: Keys, turn: QueuedCall, lease: int, limit: Limit, now: float) -> Transaction[Room]:
+def enter(keys: Keys, turn: QueuedCall, lease: int, limit: Limit, now: float) -> Transaction[QueueRoom]:
     """Put a call in the queue of its key. If its entry exists already, as a ticket, it keeps its place."""
 
-    def read(answer: TxnResponse) -> Room:
+    def read(answer: TxnResponse) -> QueueRoom:
         _write, *found = ranges_read(answer)
         return room(limit, now, *found)
 

@@ -106,7 +106,7 @@ class NotWritten:
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class CheckpointWritten:
     """The checkpoint was written at `revision`. Its transaction may also have read the `hold`."""
 
     revision: int
@@ -122,7 +122,7 @@ def store(
     token: int,
     revision: int,
     reads_hold: bool = False,
-) -> Transaction[Stored | NotWritten]:
+) -> Transaction[CheckpointWritten | NotWritten]:
     """Replace the checkpoint that was written at `revision`, if the key `claim` still has this `token`.
 
     Comparing the revision keeps a delayed request from moving the checkpoint back.
@@ -130,15 +130,15 @@ def store(
     key = keys.checkpoint(run)
     of_hold = (get_prefix_op(keys.prefix(HOLD)),) if reads_hold else ()
 
-    def read(answer: TxnResponse) -> Stored | NotWritten:
+    def read(answer: TxnResponse) -> CheckpointWritten | NotWritten:
         if answer.succeeded:
             hold = HoldState.of(keys, ranges_read(answer)[-1]) if reads_hold else NO_HOLD
-            return Stored(answer.revision, hold)
+            return CheckpointWritten(answer.revision, hold)
         claim_kv, stored = keys_read(answer)
         there = see(stored, Checkpoint)
         holds = claim_kv is not None and claim_kv.create_revision == token
         if holds and there and there.record == checkpoint:
-            return Stored(there.mod_revision)
+            return CheckpointWritten(there.mod_revision)
         return NotWritten(holds, there, claim_kv)
 
     return Transaction(

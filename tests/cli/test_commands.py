@@ -19,7 +19,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.records.waiting_calls import Backlog, WaitingCalls
+from jobguard.runs.records.waiting_calls import CallBacklog, WaitingCalls
 from jobguard_webui import create_app
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, put, queue, rejected, run_of
 from tests.harness.stores import eventually
@@ -41,7 +41,7 @@ def test_locks_as_a_table(client: Client, run: Run) -> None:
 
 def test_calls_that_wait_for_a_limit_follow_the_locks(client: Client, run: Run) -> None:
     lease = client.grant(600).id
-    waiting = WaitingCalls(backlogs=(Backlog(name="crm(7)", calls=900, since=NOW),))
+    waiting = WaitingCalls(backlogs=(CallBacklog(name="crm(7)", calls=900, since=NOW),))
     put(client, Keys(client.namespace).waiting_calls(lease), waiting, lease)
     heads, row = run("locks", "list").stdout.splitlines()[-2:]
     assert heads.split() == ["LIMIT", "WAITING", "CALLS", "SINCE"]

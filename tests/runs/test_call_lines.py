@@ -3,10 +3,10 @@
 import itertools
 from datetime import UTC, datetime, timedelta
 
-from jobguard.runs.call_lines import PASSES_ON_S, UNUSED_MAX_S, Call, Lines, Ticket
-from jobguard.runs.call_rates import Limit, Room
+from jobguard.runs.call_lines import PASSES_ON_S, UNUSED_MAX_S, Lines, Ticket, WaitingCall
+from jobguard.runs.call_rates import Limit, QueueRoom
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.waiting_calls import Backlog, added_up
+from jobguard.runs.records.waiting_calls import CallBacklog, added_up
 
 
 class Worker:
@@ -21,9 +21,9 @@ class Worker:
         self.running: dict[str, Ticket[str]] = {}
         self.requests = 0
 
-    def add(self, *names: str, priority: int = 0, is_run: bool = False) -> list[Call[str]]:
+    def add(self, *names: str, priority: int = 0, is_run: bool = False) -> list[WaitingCall[str]]:
         """The first letter of a call's name is its key."""
-        calls = [Call(name, name[0], Limit(1), self.now, priority, is_run) for name in names]
+        calls = [WaitingCall(name, name[0], Limit(1), self.now, priority, is_run) for name in names]
         for call in calls:
             self.lines.add(call)
         return calls
@@ -42,7 +42,7 @@ class Worker:
             for ticket in request.writes:
                 self.queues.setdefault(ticket.name, []).append(ticket.place)
             self.lines.learn(
-                request, [Room(tuple(self.queues[name]), 1) for name, _ in request.reads], self.now
+                request, [QueueRoom(tuple(self.queues[name]), 1) for name, _ in request.reads], self.now
             )
 
     def end(self, name: str) -> list[str]:
@@ -109,8 +109,8 @@ def test_many_full_keys_share_few_requests_and_leave_no_ticket_behind() -> None:
 
 def test_backlogs_of_many_keys_are_added_up_by_task() -> None:
     now = datetime(2026, 1, 1, tzinfo=UTC)
-    small = [Backlog(name=f"sync(id={number})", calls=1, since=now) for number in range(500)]
-    earlier = Backlog(name="sync(id=7)", calls=900, since=now - timedelta(hours=1))
+    small = [CallBacklog(name=f"sync(id={number})", calls=1, since=now) for number in range(500)]
+    earlier = CallBacklog(name="sync(id=7)", calls=900, since=now - timedelta(hours=1))
     first, second, *others = added_up([*small, earlier])
     assert (first.name, first.calls, first.since) == ("sync(id=7)", 901, earlier.since)
     assert (second.name, second.calls, len(others)) == ("sync(…)", 400, 99)

@@ -24,8 +24,8 @@ from jobguard.etcd import wire
 from jobguard.etcd.txn import get_prefix_op, ranges_read
 from jobguard.runs import call_limits
 from jobguard.runs.call_limits import KEY_OF_RUN, QueuedCall
-from jobguard.runs.call_lines import Call, Lines, Round, Ticket
-from jobguard.runs.call_rates import Limit, Room
+from jobguard.runs.call_lines import Lines, Round, Ticket, WaitingCall
+from jobguard.runs.call_rates import Limit, QueueRoom
 from jobguard.runs.keys import Keys
 from jobguard.runs.transaction_parts import Transaction
 from jobguard_store.in_memory import MemoryNode
@@ -48,11 +48,11 @@ class Killed(BaseException):
 class Ledger:
     """`running` has the lease of each body, which the worker stops before that lease expires."""
 
-    starts: list[tuple[float, Call[int]]] = field(default_factory=list)
-    running: dict[Call[int], int] = field(default_factory=dict)
+    starts: list[tuple[float, WaitingCall[int]]] = field(default_factory=list)
+    running: dict[WaitingCall[int], int] = field(default_factory=dict)
     met: Counter[str] = field(default_factory=Counter)
 
-    def begin(self, call: Call[int], now: float, lease: int, live_leases: set[int]) -> None:
+    def begin(self, call: WaitingCall[int], now: float, lease: int, live_leases: set[int]) -> None:
         assert all(earlier.message != call.message for _, earlier in self.starts), f"{call} runs twice"
         self.starts.append((now, call))
         self.running[call] = lease
@@ -81,7 +81,7 @@ class World:
         chance = self.chance
         for number in range(CALLS):
             name = chance.choice(list(LIMITS))
-            call = Call(
+            call = WaitingCall(
                 number, name, LIMITS[name], 0.0, chance.choice((0, 0, 3)), is_run=chance.random() < 0.1
             )
             self.later(chance.choice((0, chance.uniform(0, FAULTS_S))), partial(self.deliver, call))
@@ -142,7 +142,7 @@ class World:
     def entries(self) -> tuple[wire.KeyValue, ...]:
         return self._apply(Transaction((), (get_prefix_op(KEYS.prefix("locks")),), (), ranges_read))[0]
 
-    def deliver(self, call: Call[int]) -> None:
+    def deliver(self, call: WaitingCall[int]) -> None:
         self.chance.choice(self.workers).receive(call)
 
     def _apply[T](self, step: Transaction[T]) -> T:
@@ -180,15 +180,15 @@ class Worker:
         self.world = world
         self.is_dead = False
         self.paused_until = 0.0
-        self.unstarted: dict[Call[int], None] = {}
-        self.bodies: dict[Call[int], None] = {}
+        self.unstarted: dict[WaitingCall[int], None] = {}
+        self.bodies: dict[WaitingCall[int], None] = {}
         self._lines = Lines[int](KEYS, lambda: f"n{next(world.numbers)}")
         self._lease = world.grant(TTL_S)
         self._is_asking = False
         self._wakes_at = 0.0
         self._later(1, self._keep_house)
 
-    def receive(self, call: Call[int]) -> None:
+    def receive(self, call: WaitingCall[int]) -> None:
         self.unstarted[call] = None
         self._lines.add(call)
         self._later(0, self._advance)
@@ -233,7 +233,7 @@ class Worker:
             rooms = self.world.ask(request.transaction(KEYS, TURN, now))
         self._later(self.world.latency(), partial(self._learn, request, rooms))
 
-    def _learn(self, request: Round[int], rooms: list[Room] | None) -> None:
+    def _learn(self, request: Round[int], rooms: list[QueueRoom] | None) -> None:
         self._is_asking = False
         self._lines.learn(request, rooms, self.world.now)
         self._advance()
@@ -244,7 +244,7 @@ class Worker:
 
     # --- a pool process ---
 
-    def _take(self, call: Call[int], ticket: Ticket[int]) -> None:
+    def _take(self, call: WaitingCall[int], ticket: Ticket[int]) -> None:
         world, lease = self.world, self._lease
         turn = replace(TURN, name=call.name, nonce=KEYS.parts(ticket.place)[3])
         token = None
@@ -282,7 +282,7 @@ class Worker:
         )
         return 0 if rate.count_start(process, turn, lease, limit) is None else None
 
-    def _finish(self, call: Call[int], ticket: Ticket[int], place: bytes, token: int) -> None:
+    def _finish(self, call: WaitingCall[int], ticket: Ticket[int], place: bytes, token: int) -> None:
         del self.bodies[call], self.world.ledger.running[call]
         give_up = call_limits.still_holds if ticket.passes_on and ticket.place == place else call_limits.leave
         was_held = True

@@ -21,7 +21,7 @@ from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Active, Verdict
-from jobguard.runs.records.waiting_calls import Backlog, WaitingCalls
+from jobguard.runs.records.waiting_calls import CallBacklog, WaitingCalls
 from jobguard_webui import create_app
 from tests.harness import debian
 from tests.harness.ports import REFUSING
@@ -75,7 +75,7 @@ def test_waiting_calls_are_added_up_by_task_and_are_no_problem(client: Client, a
     problems = observe.status(client).attention
     for host, hours in (("a", 1), ("b", 2)):
         lease = client.grant(600).id
-        backlog = Backlog(
+        backlog = CallBacklog(
             name=f"fetch(host={host})", calls=20, since=datetime.now(UTC) - timedelta(hours=hours)
         )
         put(client, Keys(client.namespace).waiting_calls(lease), WaitingCalls(backlogs=(backlog,)), lease)

@@ -18,7 +18,7 @@ from flask.typing import ResponseReturnValue
 from jobguard import observe
 from jobguard.errors import JobguardError
 from jobguard.observe.problems import Kind
-from jobguard.runs.records.waiting_calls import Backlog
+from jobguard.runs.records.waiting_calls import CallBacklog
 from jobguard_webui.reading import first_page, store
 
 bp = Blueprint("monitoring", __name__)
@@ -153,7 +153,7 @@ def _past_runs(jobs: Sequence[observe.JobHealth]) -> Iterator[str]:
     )
 
 
-def _waiting_calls(backlogs: Sequence[Backlog], now: datetime) -> Iterator[str]:
+def _waiting_calls(backlogs: Sequence[CallBacklog], now: datetime) -> Iterator[str]:
     calls = Counter[str]()
     seconds: dict[str, float] = {}
     for backlog in backlogs:

@@ -18,7 +18,7 @@ from jobguard.runs.records.schedule import Cursor, StoredSchedule
 
 
 @dataclass(frozen=True, slots=True)
-class Leader:
+class FollowedJob:
     """A job that others follow: its `times`, and `since` when it has them."""
 
     times: Times | None
@@ -26,22 +26,24 @@ class Leader:
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class PlanningProgress:
     """When a leader's first run is due that no beat has planned yet, and its `cursor`."""
 
     due_next: datetime | None = None
     cursor: Cursor | None = None
 
 
-def stored_leaders(reader: Reader, schedule: StoredSchedule) -> dict[str, Leader | None]:
+def stored_leaders(reader: Reader, schedule: StoredSchedule) -> dict[str, FollowedJob | None]:
     """Read the jobs that a job follows. A job that no beat plans is None."""
     stored = (kv for kvs in reader.read_each(map(reader.keys.schedule, schedule.after)) for kv in kvs)
-    found = {record.job: Leader(record.times, record.since) for record in readable(stored, StoredSchedule)}
+    found = {
+        record.job: FollowedJob(record.times, record.since) for record in readable(stored, StoredSchedule)
+    }
     return {job: found.get(job) for job in schedule.after}
 
 
 def times_awaited(
-    reader: Reader, leaders: Mapping[str, Leader | None], own: Times | None, nominal: datetime
+    reader: Reader, leaders: Mapping[str, FollowedJob | None], own: Times | None, nominal: datetime
 ) -> dict[str, datetime | None]:
     """Return the `after` of a new run. It leaves out the leaders that had no run by then."""
     after: dict[str, datetime | None] = {}
@@ -77,7 +79,7 @@ def read_periods(
     reader: Reader,
     wanted: Iterable[Occurrence | None],
     open_runs: Collection[Occurrence],
-    progress_of: Callable[[str], Progress],
+    progress_of: Callable[[str], PlanningProgress],
 ) -> dict[Occurrence, Awaited]:
     """Return what has become of some periods. `open_runs` must have been read before, and not afterwards."""
     opened = {run.original for run in open_runs}

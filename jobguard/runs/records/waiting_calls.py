@@ -11,7 +11,7 @@ from jobguard.system.struct_types import build_decoders
 _KEYS_MAX = 100
 
 
-class Backlog(msgspec.Struct, frozen=True, kw_only=True):
+class CallBacklog(msgspec.Struct, frozen=True, kw_only=True):
     """The calls that wait for the key `name`, and since when the next of them has waited."""
 
     name: str
@@ -23,31 +23,31 @@ class Backlog(msgspec.Struct, frozen=True, kw_only=True):
         """The name of the task, or the `name` that several tasks share."""
         return self.name.partition("(")[0]
 
-    def without_arguments(self) -> Backlog:
+    def without_arguments(self) -> CallBacklog:
         return self if self.name.endswith("()") else msgspec.structs.replace(self, name=f"{self.task}(…)")
 
 
 class WaitingCalls(Record, frozen=True, kw_only=True):
     """The calls that wait in one worker, stored under waiting-calls/<lease> on that lease."""
 
-    backlogs: tuple[Backlog, ...]
+    backlogs: tuple[CallBacklog, ...]
 
 
 build_decoders(WaitingCalls)
 
 
-def added_up(backlogs: Iterable[Backlog]) -> list[Backlog]:
+def added_up(backlogs: Iterable[CallBacklog]) -> list[CallBacklog]:
     """Return one backlog for each name, the largest first. Of very many, small ones are listed by task."""
     largest = _by_name(backlogs)
-    return _by_name((*largest[:_KEYS_MAX], *map(Backlog.without_arguments, largest[_KEYS_MAX:])))
+    return _by_name((*largest[:_KEYS_MAX], *map(CallBacklog.without_arguments, largest[_KEYS_MAX:])))
 
 
-def _by_name(backlogs: Iterable[Backlog]) -> list[Backlog]:
-    sums: dict[str, Backlog] = {}
+def _by_name(backlogs: Iterable[CallBacklog]) -> list[CallBacklog]:
+    sums: dict[str, CallBacklog] = {}
     for backlog in backlogs:
         known = sums.get(backlog.name)
         calls = backlog.calls + (known.calls if known else 0)
-        sums[backlog.name] = Backlog(
+        sums[backlog.name] = CallBacklog(
             name=backlog.name, calls=calls, since=min(backlog.since, (known or backlog).since)
         )
     return sorted(sums.values(), key=lambda backlog: (-backlog.calls, backlog.name))

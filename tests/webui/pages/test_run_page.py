@@ -19,7 +19,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Role
 from jobguard.runs.records.run import Active, Attempt, Checkpoint, Verdict
-from jobguard.runs.records.waiting_calls import Backlog, WaitingCalls
+from jobguard.runs.records.waiting_calls import CallBacklog, WaitingCalls
 from jobguard_webui import auth
 from tests.harness.sample_records import ANN, done, ended, put, run_of, worker
 from tests.webui.conftest import OURS, sign_in
@@ -143,7 +143,7 @@ def test_only_operators_see_the_arguments_of_waiting_calls(
 ) -> None:
     monkeypatch.setattr(auth, "NEW_S", 0.0)
     lease = client.grant(600).id
-    backlog = Backlog(name='shop.mail(to="alice")', calls=1234, since=datetime.now(UTC))
+    backlog = CallBacklog(name='shop.mail(to="alice")', calls=1234, since=datetime.now(UTC))
     put(client, Keys(client.namespace).waiting_calls(lease), WaitingCalls(backlogs=(backlog,)), lease)
     assert seen_by("operator", app, client, ["/locks/", "/metrics"], "alice") == ["/locks/"]
     assert seen_by("viewer", app, client, ["/locks/"], "alice") == []

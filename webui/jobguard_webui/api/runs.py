@@ -62,7 +62,7 @@ class Stop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reason: Why
 
 
-class Proceed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ProceedRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The reason for starting a run without the jobs that it follows."""
 
     reason: Why
@@ -177,7 +177,7 @@ def stop(id: Id, asked: Stop) -> observe.Run:
 
 @bp.post("/<id>/proceed")
 @operation()
-def proceed(id: Id, asked: Proceed) -> observe.Run:
+def proceed(id: Id, asked: ProceedRequest) -> observe.Run:
     """Start a run that waits for the runs in its `after`, although they have not succeeded."""
     followers.proceed(store().client, id, actor=by_api(asked.reason))
     return observe.run(store().client, id)

@@ -31,7 +31,7 @@ from jobguard.errors import ServerError
 from jobguard.etcd.txn import put_op
 from jobguard.inputs.masking import error_text
 from jobguard.jobs.times import next_look
-from jobguard.observe.facts.awaited import Leader, times_awaited
+from jobguard.observe.facts.awaited import FollowedJob, times_awaited
 from jobguard.runs import beat_transactions
 from jobguard.runs.after import After
 from jobguard.runs.backlog import Backlog, backlog_of, is_lined_up
@@ -363,7 +363,7 @@ class Planner:
         if not job.policy.after:
             return {}
         planned = {name: self.definitions.planned.get(name) for name in job.policy.after}
-        leaders = {name: Leader(it.job.times, it.since) if it else None for name, it in planned.items()}
+        leaders = {name: FollowedJob(it.job.times, it.since) if it else None for name, it in planned.items()}
         return times_awaited(self.store.reader, leaders, job.times, nominal)
 
     def _reconcile_alone(self, name: str, now: datetime) -> None:

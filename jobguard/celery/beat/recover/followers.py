@@ -15,9 +15,9 @@ from jobguard.celery.beat.recover.open_runs import OpenRuns
 from jobguard.celery.beat.schedule.definitions import Definitions
 from jobguard.celery.beat.schedule.job import occurrence_text
 from jobguard.jobs.times import DAY, next_look
-from jobguard.observe.facts.awaited import Progress, read_periods
+from jobguard.observe.facts.awaited import PlanningProgress, read_periods
 from jobguard.runs import after, beat_transactions
-from jobguard.runs.after import Narrow, Proceed, Supersede, WaitStep
+from jobguard.runs.after import Narrow, PlanNow, Supersede, WaitStep
 from jobguard.runs.backlog import backlog_of, is_lined_up
 from jobguard.runs.periods import RunKind, kind_of
 from jobguard.runs.records.run import Ground, Open, Verdict
@@ -63,18 +63,18 @@ class Followers:
             )
             with isolated(occurrence_text(record.occurrence)):
                 self._carry_out(self._after_restore(record) or step, seen, busy_jobs, now)
-            if isinstance(step, Proceed):
+            if isinstance(step, PlanNow):
                 has_proceeded = True
                 busy_jobs.add(record.job)
                 if time.monotonic() > until:
                     break
         return has_proceeded
 
-    def _progress(self, job: str) -> Progress:
+    def _progress(self, job: str) -> PlanningProgress:
         if (planned := self.definitions.planned.get(job)) is None:
-            return Progress()
+            return PlanningProgress()
         cursor = planned.cursor.record
-        return Progress(next_look(planned.job.times, cursor.nominal), cursor)
+        return PlanningProgress(next_look(planned.job.times, cursor.nominal), cursor)
 
     def _after_restore(self, record: Open) -> WaitStep | None:
         store = self.store
@@ -86,7 +86,7 @@ class Followers:
 
     def _carry_out(self, step: WaitStep, seen: Seen[Open], busy_jobs: Collection[str], now: datetime) -> None:
         match step:
-            case Proceed():
+            case PlanNow():
                 self._proceed(seen, now, is_busy=seen.record.job in busy_jobs)
             case Narrow(record):
                 self._note(seen, record)

@@ -18,7 +18,7 @@ _PATIENCE = 0.1
 _LINES_MAX = 32
 
 
-class Lines:
+class RunLines:
     def __init__(self) -> None:
         self._lengths: dict[str, int] = {}
         self._moved_at = self._looked_at = 0.0

@@ -37,7 +37,7 @@ return renewed
 
 
 @dataclass(eq=False, slots=True)
-class Held:
+class HeldMessage:
     """A held message, and Celery's request for it. `stamp` is None until this worker has written one."""
 
     request: Any
@@ -57,9 +57,9 @@ class HeldMessages:
 
     def __init__(self, channel: Any) -> None:
         self.channel = channel
-        self._uncounted: set[Held] = set()
+        self._uncounted: set[HeldMessage] = set()
         self._uncounted_bytes = 0
-        self._counted: dict[Held, None] = {}
+        self._counted: dict[HeldMessage, None] = {}
 
     def use(self, channel: Any) -> None:
         """Talk to Redis on the worker's new channel."""
@@ -69,7 +69,7 @@ class HeldMessages:
     def renew_after_s(self) -> float:
         return min(float(self.channel.visibility_timeout) / 4, _RENEW_MAX_S)
 
-    def hold(self, request: Any) -> Held | None:
+    def hold(self, request: Any) -> HeldMessage | None:
         """Begin to hold a message. Returns None if that would not be safe."""
         # An exchange may deliver one message to several queues or workers, and all copies have the same tag.
         if request.message.delivery_info.get("exchange"):
@@ -77,17 +77,17 @@ class HeldMessages:
         # After a long countdown, another worker may have the message too.
         if time.time() - request.received_at > self.channel.visibility_timeout / 2:
             return None
-        held = Held(request)
+        held = HeldMessage(request)
         if not self.renew([held]):
             return None
         self._counted[held] = None
         return held
 
-    def renew(self, messages: Sequence[Held]) -> list[Held]:
+    def renew(self, messages: Sequence[HeldMessage]) -> list[HeldMessage]:
         """Restart the visibility timeout of those messages that are still ours, and return them."""
         return [held for batch in batched(messages, _PER_SCRIPT, strict=False) for held in self._renew(batch)]
 
-    def _renew(self, messages: Sequence[Held]) -> Iterator[Held]:
+    def _renew(self, messages: Sequence[HeldMessage]) -> Iterator[HeldMessage]:
         now = time.time()
         # After a long pause of this worker, another one may be about to requeue the message.
         oldest = now - 0.9 * self.channel.visibility_timeout
@@ -100,25 +100,25 @@ class HeldMessages:
                 held.stamp = now
                 yield held
 
-    def give_to_celery(self, held: Held) -> None:
+    def give_to_celery(self, held: HeldMessage) -> None:
         """Stop holding a message. It counts as prefetched again, and kombu requeues it at a shutdown."""
         message = held.request.message
         virtual.QoS.append(message.channel.qos, message, held.tag)  # type: ignore[no-untyped-call]
         self._remove(held)
 
-    def forget(self, held: Held) -> None:
+    def forget(self, held: HeldMessage) -> None:
         """Stop holding a message, and leave it in Redis as it is."""
         if held in self._counted:
             _uncount(held)
         self._remove(held)
 
-    def requeue(self, held: Held) -> None:
+    def requeue(self, held: HeldMessage) -> None:
         """Put a message at the end of its queue, unless it is no longer ours."""
         if self.renew([held]):
             self.channel.qos.restore_by_tag(held.tag, leftmost=True)
         self.forget(held)
 
-    def _remove(self, held: Held) -> None:
+    def _remove(self, held: HeldMessage) -> None:
         self._counted.pop(held, None)
         if held in self._uncounted:
             self._uncounted.remove(held)
@@ -134,6 +134,6 @@ class HeldMessages:
             _uncount(held)
 
 
-def _uncount(held: Held) -> None:
+def _uncount(held: HeldMessage) -> None:
     """Make kombu forget a delivery. Unlike the method for Redis, this one sends nothing."""
     virtual.QoS.ack(held.request.message.channel.qos, held.tag)  # type: ignore[no-untyped-call]

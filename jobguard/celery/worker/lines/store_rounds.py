@@ -17,9 +17,9 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError
 from jobguard.runs.call_limits import QueuedCall
 from jobguard.runs.call_lines import Round
-from jobguard.runs.call_rates import Room
+from jobguard.runs.call_rates import QueueRoom
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.waiting_calls import Backlog, WaitingCalls
+from jobguard.runs.records.waiting_calls import CallBacklog, WaitingCalls
 from jobguard.system.threads import AGAIN_S, BackgroundWork
 
 logger = get_logger(__name__)
@@ -35,8 +35,8 @@ class StoreRounds:
         # Before kombu 5.7, `hub.call_soon` does not wake the event loop.
         self._bell, self._ringer = socket.socketpair()
         self._has_failed = False
-        self._backlogs: tuple[Backlog, ...] = ()
-        self._published: tuple[int, tuple[Backlog, ...]] = 0, ()
+        self._backlogs: tuple[CallBacklog, ...] = ()
+        self._published: tuple[int, tuple[CallBacklog, ...]] = 0, ()
         self._is_publishing = False
         self._thread = BackgroundWork("lines")
         self._thread.start()
@@ -48,11 +48,11 @@ class StoreRounds:
     def answer_in(self, hub: Any) -> None:
         hub.add_reader(self._bell.fileno(), self._deliver)
 
-    def send(self, request: Round[Any], then: Callable[[list[Room] | None], None] | None = None) -> None:
+    def send(self, request: Round[Any], then: Callable[[list[QueueRoom] | None], None] | None = None) -> None:
         """Send a request. The event loop calls `then` with the answer, or with None if there is none."""
         self._thread.add(partial(self._send, request, then))
 
-    def publish(self, backlogs: tuple[Backlog, ...]) -> None:
+    def publish(self, backlogs: tuple[CallBacklog, ...]) -> None:
         """Show operators which calls wait in this worker."""
         self._backlogs = backlogs
         if not self._is_publishing and self._published != (self._shared.lease.id, backlogs):
@@ -66,7 +66,7 @@ class StoreRounds:
 
     # --- in the thread ---
 
-    def _send(self, request: Round[Any], then: Callable[[list[Room] | None], None] | None) -> None:
+    def _send(self, request: Round[Any], then: Callable[[list[QueueRoom] | None], None] | None) -> None:
         shared = self._shared
         rooms = None
         try:

@@ -26,13 +26,13 @@ from jobguard.celery.ask_workers import priority_number
 from jobguard.celery.compat import pool_result
 from jobguard.celery.task.messages.delivery import TICKET, CallTicket
 from jobguard.celery.task.options.call_limit_option import CallLimitOption
-from jobguard.celery.worker.lines.held_messages import Held, HeldMessages
+from jobguard.celery.worker.lines.held_messages import HeldMessage, HeldMessages
 from jobguard.celery.worker.lines.store_rounds import StoreRounds
 from jobguard.celery.worker.shared import Shared
-from jobguard.runs.call_lines import UNUSED_MAX_S, Call, Lines, Round, Ticket
-from jobguard.runs.call_rates import Room
+from jobguard.runs.call_lines import UNUSED_MAX_S, Lines, Round, Ticket, WaitingCall
+from jobguard.runs.call_rates import QueueRoom
 from jobguard.runs.records.header import HEADER, read_header
-from jobguard.runs.records.waiting_calls import Backlog, added_up
+from jobguard.runs.records.waiting_calls import CallBacklog, added_up
 
 logger = get_logger(__name__)
 
@@ -59,15 +59,15 @@ class WaitingRoom:
         self._shared = shared
         self._worker = worker
         self._to_pool: Callable[[Any], None] = worker.consumer.on_task_request
-        self._lines = Lines[Held](shared.keys, partial(secrets.token_hex, 16))
+        self._lines = Lines[HeldMessage](shared.keys, partial(secrets.token_hex, 16))
         shared.tickets = self._lines.nonces
         self._messages = HeldMessages(None)
         self._hub: Any = None
         self._errors: tuple[type[Exception], ...] = ()
-        self._waiting: dict[Call[Held], None] = {}
-        self._deadlines: dict[Call[Held], float] = {}
-        self._leaving: dict[Held, None] = {}
-        self._in_pool: dict[Ticket[Held], tuple[Any, float]] = {}
+        self._waiting: dict[WaitingCall[HeldMessage], None] = {}
+        self._deadlines: dict[WaitingCall[HeldMessage], float] = {}
+        self._leaving: dict[HeldMessage, None] = {}
+        self._in_pool: dict[Ticket[HeldMessage], tuple[Any, float]] = {}
         self._is_used = False
         self._is_asking = False
         self._unanswered_since = math.inf
@@ -147,7 +147,7 @@ class WaitingRoom:
         if self._leaving:
             logger.warning("jobguard: %d calls return after the visibility timeout", len(self._leaving))
 
-    def _hold(self, request: Any) -> Call[Held] | None:
+    def _hold(self, request: Any) -> WaitingCall[HeldMessage] | None:
         option: CallLimitOption | None = getattr(request.task, "_jobguard_option", None)
         if option is None or not option.postpones:
             return None
@@ -162,7 +162,7 @@ class WaitingRoom:
             if held := self._messages.hold(request):
                 priority = priority_number(request.delivery_info.get("priority"))
                 is_run = HEADER in request.request_dict
-                return Call(held, name, option.limit, time.monotonic(), priority, is_run)
+                return WaitingCall(held, name, option.limit, time.monotonic(), priority, is_run)
         return None
 
     # --- moving the lines ---
@@ -201,7 +201,7 @@ class WaitingRoom:
             self._is_asking = True
             self._store.send(request, partial(self._learn, request))
 
-    def _learn(self, sent: Round[Held], rooms: Sequence[Room] | None) -> None:
+    def _learn(self, sent: Round[HeldMessage], rooms: Sequence[QueueRoom] | None) -> None:
         self._is_asking = False
         if rooms is not None:
             self._unanswered_since = math.inf
@@ -234,7 +234,7 @@ class WaitingRoom:
         self._wakes_at = math.inf
         self._advance()
 
-    def _start(self, call: Call[Held], ticket: Ticket[Held]) -> None:
+    def _start(self, call: WaitingCall[HeldMessage], ticket: Ticket[HeldMessage]) -> None:
         request = call.message.request
         if not self._leaves_for_pool(call):
             self._lines.ended(ticket, time.monotonic(), self._size, has_returned=False)
@@ -244,7 +244,7 @@ class WaitingRoom:
         request.on_end = partial(self._ended, ticket)
         self._to_pool(request)
 
-    def _leaves_for_pool(self, call: Call[Held]) -> bool:
+    def _leaves_for_pool(self, call: WaitingCall[HeldMessage]) -> bool:
         """Return a call that has left its line to Celery. False if it must not start in this worker."""
         held = call.message
         with self._talking_to_broker():
@@ -258,7 +258,7 @@ class WaitingRoom:
             return True
         return False
 
-    def _ended(self, ticket: Ticket[Held], has_returned: bool) -> None:
+    def _ended(self, ticket: Ticket[HeldMessage], has_returned: bool) -> None:
         self._in_pool.pop(ticket, None)
         self._lines.ended(ticket, time.monotonic(), self._size, has_returned=has_returned)
         if self._hub is None:
@@ -290,7 +290,7 @@ class WaitingRoom:
                 self._renew_stamps()
         self._store.publish(tuple(added_up(self._backlogs(now))))
 
-    def _take_ticket_back(self, ticket: Ticket[Held], request: Any) -> None:
+    def _take_ticket_back(self, ticket: Ticket[HeldMessage], request: Any) -> None:
         """Free the slot of a call that waits for a pool process. The call will ask for a slot itself."""
         if request.request_dict.pop(TICKET, None):
             self._lines.give_up(ticket)
@@ -323,11 +323,13 @@ class WaitingRoom:
         for call in gone:
             self._forget(call)
 
-    def _backlogs(self, now: float) -> Iterator[Backlog]:
+    def _backlogs(self, now: float) -> Iterator[CallBacklog]:
         epoch = time.time() - now
         for name, calls, since in self._lines.backlog():
             if since < now - _SHOWN_AFTER_S:
-                yield Backlog(name=name, calls=calls, since=datetime.fromtimestamp(round(epoch + since), UTC))
+                yield CallBacklog(
+                    name=name, calls=calls, since=datetime.fromtimestamp(round(epoch + since), UTC)
+                )
 
     # --- messages that leave ---
 
@@ -353,11 +355,11 @@ class WaitingRoom:
             del self._leaving[held]
             _end(held.request)
 
-    def _stop_waiting(self, call: Call[Held]) -> None:
+    def _stop_waiting(self, call: WaitingCall[HeldMessage]) -> None:
         del self._waiting[call]
         self._deadlines.pop(call, None)
 
-    def _forget(self, call: Call[Held]) -> None:
+    def _forget(self, call: WaitingCall[HeldMessage]) -> None:
         logger.info("%s no longer waits in this worker", call.message.request)
         self._stop_waiting(call)
         self._messages.forget(call.message)

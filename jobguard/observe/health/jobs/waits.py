@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from jobguard.observe.facts.awaited import Progress, read_periods
+from jobguard.observe.facts.awaited import PlanningProgress, read_periods
 from jobguard.observe.facts.runs import Run
 from jobguard.observe.health.jobs.job_health import JobHealth, Obstacle
 from jobguard.observe.problems import Kind, Trait, has_trait, word_for
@@ -51,7 +51,7 @@ def problems_of_waits(
     waiting: Sequence[Open],
     runs: Sequence[Run],
     jobs: Mapping[str, JobHealth],
-    progress_of: Callable[[str], Progress],
+    progress_of: Callable[[str], PlanningProgress],
     now: datetime,
 ) -> Iterator[JobHealth]:
     """Yield a problem for each job with such a run. A job that is gone gets a `JobHealth` of its own."""

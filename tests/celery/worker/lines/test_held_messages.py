@@ -10,7 +10,7 @@ import pytest
 from kombu import Connection, Queue
 
 from jobguard.celery.worker.lines import held_messages
-from jobguard.celery.worker.lines.held_messages import Held, HeldMessages
+from jobguard.celery.worker.lines.held_messages import HeldMessage, HeldMessages
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def receive(channel: Any, *, body: str | None = "call", age_s: float = 0.0) -> A
     return SimpleNamespace(message=channel.basic_get("calls"), received_at=time.time() - age_s)
 
 
-def hold(messages: HeldMessages, **how: Any) -> Held:
+def hold(messages: HeldMessages, **how: Any) -> HeldMessage:
     held = messages.hold(receive(messages.channel, **how))
     assert held
     messages.make_room()
