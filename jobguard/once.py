@@ -234,7 +234,8 @@ class _ClockStart(Start):
     at: datetime
 
     def take(self) -> Turn | Ended:
-        self.again, self.start_over = self.job.again, self.job.start_over
+        self.again = self.job.again
+        self.start_over = self.job.start_over
         outcome = super().take()
         self.job.again = False
         if isinstance(outcome, Turn) and not self.again and (misfit := self._misfit()):

@@ -56,7 +56,9 @@ def _opsgenie(plugin: Any, message: Message, send: ThroughApprise) -> None:
         _post(plugin, url, {"source": "jobguard", "note": message.body}, f"GenieKey {plugin.apikey}")
     else:
         # With a request for each responder, all but the first would be dropped as duplicates.
-        plugin.alias, plugin.action, plugin.batch_size = _key(message), "new", plugin.default_batch_size
+        plugin.alias = _key(message)
+        plugin.action = "new"
+        plugin.batch_size = plugin.default_batch_size
         send("failure")
 
 

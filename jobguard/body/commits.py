@@ -250,7 +250,8 @@ class _ConnectionEvents:
         self._waiting: list[_Waiting] = []
         # For each open savepoint, this says how many checkpoints were waiting when it began.
         self._savepoints: list[int] = []
-        self._commit, connection._commit_impl = connection._commit_impl, self
+        self._commit = connection._commit_impl
+        connection._commit_impl = self
         event.listen(connection, "savepoint", lambda *_: self._savepoints.append(len(self._waiting)))
         event.listen(connection, "release_savepoint", lambda *_: self._end_savepoint())
         event.listen(connection, "rollback_savepoint", lambda *_: self._take(self._end_savepoint()))

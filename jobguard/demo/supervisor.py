@@ -17,7 +17,8 @@ from jobguard.errors import JobguardError
 
 # This is long enough for the user to see what happens without the process.
 RESTART_AFTER_S = 10
-_ROUND_S, _STATUS_EVERY_S = 0.5, 3.0
+_ROUND_S = 0.5
+_STATUS_EVERY_S = 3.0
 
 
 class Supervisor:

@@ -125,7 +125,9 @@ def _arguments_to_write(check: Callable[..., Any]) -> str:
     """Name the task's parameters. Their defaults are left out, because they may be secret."""
     parameters = signature(check).parameters.values()
     named = [
-        each for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+        parameter
+        for parameter in parameters
+        if parameter.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
     ]
     needed = [f"{parameter.name!r}: …" for parameter in named if parameter.default is Parameter.empty]
     optional = [parameter.name for parameter in named if parameter.default is not Parameter.empty]

@@ -170,7 +170,8 @@ class Group:
                 if pid == self.leader and os.WIFSTOPPED(status):
                     suspended = os.WSTOPSIG(status)
                 elif pid == self.leader and self.status is None:
-                    self.status, self.stopped = status, self._stopping
+                    self.status = status
+                    self.stopped = self._stopping
                     self.stop_in(LEFT_BEHIND_S)
         return suspended
 

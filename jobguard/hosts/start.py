@@ -516,7 +516,8 @@ class Turn:
         sent = False
         while True:
             try:
-                situation, at = start.read(self.planned), start.client.store_time()
+                situation = start.read(self.planned)
+                at = start.client.store_time()
                 end = host_runs.end(
                     start.keys,
                     situation,

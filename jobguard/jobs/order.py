@@ -50,13 +50,13 @@ def followers_of(leaders: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
 
 def all_behind(job: str, followers: Mapping[str, Iterable[str]]) -> list[str]:
     """Return a job's followers and theirs, the nearest first."""
-    found = [job]
+    behind = [job]
     seen = {job}
-    for name in found:
+    for name in behind:
         new = [follower for follower in followers.get(name, ()) if follower not in seen]
         seen.update(new)
-        found += new
-    return found[1:]
+        behind += new
+    return behind[1:]
 
 
 def can_lead(times: Times | None) -> bool:

@@ -132,7 +132,8 @@ def carry_out(
     client: Client, plan: BackfillPlan, *, count: int, identity: str | None, actor: Actor, no_after: bool
 ) -> list[Occurrence]:
     """Start a plan's runs, if it is the one that the caller has confirmed."""
-    window, schedule = plan.window, plan.schedule
+    window = plan.window
+    schedule = plan.schedule
     if window.count != count:
         raise NotConfirmed(f"the window holds {window.count} runs, and {count} were confirmed")
     if identity not in (None, window.identity):
@@ -248,14 +249,14 @@ def cancel_backfill(client: Client, job: str, requested_at: datetime | None, *, 
     """
     if not actor.reason.strip():
         raise ConfigurationError("cancelling a backfill needs a reason")
-    found = [other for other in open_backfills(client, job) if requested_at in (None, other.requested_at)]
-    if not found:
+    chosen = [other for other in open_backfills(client, job) if requested_at in (None, other.requested_at)]
+    if not chosen:
         which = f" that was started at {stamp(requested_at)}" if requested_at else ""
         raise NotFound(f"{job} has no backfill{which} with runs that are still waiting")
-    if found[1:]:
-        times = named((stamp(other.requested_at) for other in found), 10)
+    if chosen[1:]:
+        times = named((stamp(other.requested_at) for other in chosen), 10)
         raise ConfigurationError(f"{job} has several backfills, so say when yours was started: {times}")
-    runs = found[0].waiting
+    runs = chosen[0].waiting
     window = f"the runs from {runs[0].occurrence.stamp} to {runs[-1].occurrence.stamp}"
     audit = actor.audit("cancel backfill", f"schedule {job}", after=window)
     commit(client, audit, [], [])

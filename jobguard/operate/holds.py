@@ -88,7 +88,8 @@ class KeptHold:
         if (other := state.active(now)) and other.phase is not HoldPhase.AWAITS_RESTART:
             raise AlreadyHeld(other, state.end)
         self.taken_over, lease = other, self._client.grant(ttl_s)
-        self._lease, self.ttl = lease.id, timedelta(seconds=lease.ttl)
+        self._lease = lease.id
+        self.ttl = timedelta(seconds=lease.ttl)
         self.hold = Hold(
             id=secrets.token_hex(8),
             given_id=self._given_id,

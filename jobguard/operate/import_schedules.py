@@ -101,7 +101,8 @@ def _move(client: Client, scheduler: str, old: OldSchedule, actor: Actor, write:
     try:
         record = _new_record(client, old, stored, actor)
     except (ConfigurationError, ScheduleExists) as error:
-        record, move = None, Move(job=old.job, step="cannot", text=str(error))
+        record = None
+        move = Move(job=old.job, step="cannot", text=str(error))
     else:
         move = _described(client, old, stored, record)
     note = put_op(keys.imported(scheduler, old.job), encode(Imported(digest=old.digest)))

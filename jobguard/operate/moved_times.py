@@ -58,9 +58,9 @@ def by_calendar(
         return None
     runs = _newest_runs(reader.client, reader.keys, old.job)
     is_in_doubt = cursor is not None and is_from_backup(cursor, cluster_name(reader.client.cluster_id()))
-    found = continuation(before, new, dataclasses.replace(past, runs=runs, is_in_doubt=is_in_doubt), now)
-    carried = Carried(at=now, served=found.served, moved_up=found.moved_up)
-    return NewCalendar(found.since, carried, missed(old, list(found.missed), _NO_PLACE, now))
+    continued = continuation(before, new, dataclasses.replace(past, runs=runs, is_in_doubt=is_in_doubt), now)
+    carried = Carried(at=now, served=continued.served, moved_up=continued.moved_up)
+    return NewCalendar(continued.since, carried, missed(old, list(continued.missed), _NO_PLACE, now))
 
 
 def _newest_runs(client: Client, keys: Keys, job: str) -> list[datetime]:

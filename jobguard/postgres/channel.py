@@ -185,7 +185,9 @@ class Channel:
             other._report = _Report(watched, asked, progress if number in message.unchanged else None)
         reached = message.revision
         if message.events and (last := message.events[-1].kv):
-            reached, self._pause_s, self._changed_at = last.mod_revision, POLL_AGAIN_S, self._polled_at
+            reached = last.mod_revision
+            self._pause_s = POLL_AGAIN_S
+            self._changed_at = self._polled_at
         self._advance(reached)
         return wire.result_line(answer.body)
 

@@ -93,9 +93,9 @@ class Round[M]:
         reads = [call_rates.reads(keys, name, limit, now.timestamp()) for name, limit in self.reads]
 
         def read(answer: TxnResponse) -> list[QueueRoom]:
-            found = iter(ranges_read(answer)[len(changes) :])
+            ranges = iter(ranges_read(answer)[len(changes) :])
             return [
-                call_rates.room(limit, now.timestamp(), *itertools.islice(found, len(ops)))
+                call_rates.room(limit, now.timestamp(), *itertools.islice(ranges, len(ops)))
                 for (_, limit), ops in zip(self.reads, reads, strict=True)
             ]
 

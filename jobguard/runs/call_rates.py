@@ -75,8 +75,8 @@ def enter(keys: Keys, turn: QueuedCall, lease: int, limit: Limit, now: float) ->
     """Put a call in the queue of its key. If its entry exists already, as a ticket, it keeps its place."""
 
     def read(answer: TxnResponse) -> QueueRoom:
-        _write, *found = ranges_read(answer)
-        return room(limit, now, *found)
+        _write, *ranges = ranges_read(answer)
+        return room(limit, now, *ranges)
 
     put = put_op(keys.turn(turn.name, lease, turn.nonce), encode(turn), lease)
     return Transaction((), (put, *reads(keys, turn.name, limit, now)), (), read)

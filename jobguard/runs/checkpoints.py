@@ -55,7 +55,8 @@ class Position:
             raise ConfigurationError(f"the checkpoint is {TOO_DEEP}")
         try:
             text = json.dumps(value, allow_nan=False, separators=(",", ":"), ensure_ascii=False)
-            size, is_same = len(text.encode()), json.loads(text) == value
+            size = len(text.encode())
+            is_same = json.loads(text) == value
         except (TypeError, ValueError) as error:
             raise ConfigurationError(
                 f"a checkpoint must be JSON, such as an id or a string: {error}"

@@ -92,7 +92,10 @@ class MemoryFiles:
         self.write(name)
         entry = _entry(name)
         slot = self._find(entry) or 0
-        file, at, first, second = self._file, slot * _ENTRY, _place(slot, 1), _place(slot, 0)
+        file = self._file
+        at = slot * _ENTRY
+        first = _place(slot, 1)
+        second = _place(slot, 0)
         checksum = zlib.crc32(entry)
 
         def write(content: bytes) -> None:

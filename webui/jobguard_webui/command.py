@@ -30,9 +30,11 @@ def _check_address(_context: click.Context, _option: click.Parameter, address: s
 
 def _check_gunicorn() -> None:
     if gunicorn.version_info < _OLDEST_GUNICORN:
-        needed, found = (".".join(map(str, numbers)) for numbers in (_OLDEST_GUNICORN, gunicorn.version_info))
+        needed, installed = (
+            ".".join(map(str, numbers)) for numbers in (_OLDEST_GUNICORN, gunicorn.version_info)
+        )
         raise click.ClickException(
-            f"jobguard web needs gunicorn {needed} or newer, but found {found}: {install_command('ui')}\n"
+            f"jobguard web needs gunicorn {needed} or newer, but found {installed}: {install_command('ui')}\n"
             f"{OWN_VENV}"
         )
 

@@ -177,11 +177,11 @@ def local(text: str, error: str = "", written_in: Iterable[str] = ()) -> str:
 def local_stamps(text: str) -> str:
     """Do the same for stamps such as 2026-12-21T02:30:00Z, in a text that has no command to copy."""
 
-    def reworded(found: re.Match[str]) -> str:
+    def reworded(stamp: re.Match[str]) -> str:
         try:
-            return _in_a_sentence(datetime.fromisoformat(found[0]))
+            return _in_a_sentence(datetime.fromisoformat(stamp[0]))
         except ValueError:
-            return found[0]
+            return stamp[0]
 
     return _STAMP.sub(reworded, text)
 

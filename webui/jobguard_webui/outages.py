@@ -50,7 +50,8 @@ class Store:
         self._closed = Event()
 
     def outage(self) -> StoreOutage | None:
-        self._asked_at, last_seen = time.monotonic(), self._outage
+        self._asked_at = time.monotonic()
+        last_seen = self._outage
         is_recent = last_seen and self._asked_at - last_seen.seen_at < 2 * self.client.timeout + _GRACE_S
         return last_seen if is_recent else None
 

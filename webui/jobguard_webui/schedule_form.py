@@ -302,7 +302,8 @@ def end_of_pause(form: Mapping[str, str]) -> datetime | None:
     if text in ("", "resumed"):
         return None
     try:
-        zone, moment = zone_called(form.get("zone", "") or "UTC"), datetime.fromisoformat(text)
+        zone = zone_called(form.get("zone", "") or "UTC")
+        moment = datetime.fromisoformat(text)
         return (moment if moment.tzinfo else moment.replace(tzinfo=zone)).astimezone(UTC)
     except ValueError, OverflowError:
         raise ConfigurationError(f"{text} is not a time such as 2026-12-01T06:00") from None

@@ -25,7 +25,8 @@ class StoreContact:
 
     def cut_off(self, error: str, since: datetime, sender: OfflineSender | None) -> None:
         """Note a failed tick. `sender` has the plan of the present term, if there is one."""
-        self.error, self._sender = error, sender or self._sender
+        self.error = error
+        self._sender = sender or self._sender
         self._report.note_store_down(since)
 
     def in_touch(self) -> None:

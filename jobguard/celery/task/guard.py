@@ -91,7 +91,8 @@ class TaskGuard:
         body = partial(body_end.failing_at_exit, body, in_pool_process=process.report_file is not None)
         try:
             claimed = claim(process, delivery)
-            policy, has_claim = process.policy(delivery.header.job), isinstance(claimed, Claim)
+            policy = process.policy(delivery.header.job)
+            has_claim = isinstance(claimed, Claim)
             notes.parent = subtasks.as_parent(delivery.header, policy, request.id, has_claim=has_claim)
             if isinstance(claimed, Done):
                 return recorded_result(claimed, delivery)

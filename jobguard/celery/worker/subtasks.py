@@ -321,7 +321,8 @@ class ReportsSubtask(Request):
     def _note(self, error: str, cause: str = "", *, is_replaced: bool = False, traceback: str = "") -> None:
         if self._subtask is None or self._is_noted:
             return
-        self._is_noted, name = True, self.task.name
+        self._is_noted = True
+        name = self.task.name
         option: CallLimitOption | None = getattr(self.task, "_jobguard_option", None)
         ended = SubtaskEnd(
             self._subtask, name, datetime.now(UTC), error, cause, is_once=bool(option and option.per_run)

@@ -164,7 +164,8 @@ class WorkerEntry:
     def _latest_deliveries(self) -> Deliveries | None:
         now = time.monotonic()
         if self._deliveries is not None and not self._stops and now - self._held_at >= HELD_S:
-            self._held_at, taken = now, self._deliveries.taken
+            self._held_at = now
+            taken = self._deliveries.taken
             if now - self._taken_at >= _TAKEN_S:
                 self._taken_at, taken = now, remote_control.counts()
             requests = remote_control.held_requests()

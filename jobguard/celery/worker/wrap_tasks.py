@@ -145,7 +145,8 @@ def _wrapped_call(cls: type) -> Method:
             nonlocal args, kwargs
             if held_hooks.catch_up(notes):
                 # A hook that was held back may have changed the arguments.
-                args, kwargs = tuple(request.args or ()), dict(request.kwargs or {})
+                args = tuple(request.args or ())
+                kwargs = dict(request.kwargs or {})
             if header is not None and notes.call_digest is None:
                 notes.call_digest = digest_of(request.args, request.kwargs)
             if option is None or notes.asked_for_key:

@@ -36,10 +36,10 @@ class PlanningProgress:
 def stored_leaders(reader: Reader, schedule: StoredSchedule) -> dict[str, FollowedJob | None]:
     """Read the jobs that a job follows. A job that no beat plans is None."""
     stored = (kv for kvs in reader.read_each(map(reader.keys.schedule, schedule.after)) for kv in kvs)
-    found = {
+    planned = {
         record.job: FollowedJob(record.times, record.since) for record in readable(stored, StoredSchedule)
     }
-    return {job: found.get(job) for job in schedule.after}
+    return {job: planned.get(job) for job in schedule.after}
 
 
 def times_awaited(

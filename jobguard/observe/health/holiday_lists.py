@@ -13,11 +13,11 @@ _AHEAD = timedelta(days=60)
 
 def running_out(schedules: Iterable[StoredSchedule], now: datetime) -> dict[Kind, list[str]]:
     """Return the names of these jobs, by their problem."""
-    found: dict[Kind, list[str]] = {}
+    by_problem: dict[Kind, list[str]] = {}
     for schedule in schedules:
         if schedule.business_days and (kind := _problem(schedule.fingerprint, now.date())):
-            found.setdefault(kind, []).append(schedule.job)
-    return found
+            by_problem.setdefault(kind, []).append(schedule.job)
+    return by_problem
 
 
 @lru_cache(maxsize=2048)

@@ -343,7 +343,8 @@ def _longest(before: dict[date, float], today: date, seconds: float | None) -> d
     later = 0.0
     for day, took in sorted(before.items(), reverse=True):
         if today - day <= (_PEAKS_KEPT if took > later else EACH_DAY_KEPT):
-            kept[day], later = took, max(took, later)
+            kept[day] = took
+            later = max(took, later)
     return kept if seconds is None else {**kept, today: max(seconds, kept.get(today, 0.0))}
 
 

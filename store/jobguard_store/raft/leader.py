@@ -232,7 +232,8 @@ class Leadership:
         if to == self._node_id or to not in self._voters:
             raise TransferRefused(f"{to} is not another voter")
         if to != self.transfer_target:
-            self.transfer_target, self._transfer_ticks = to, self._election_ticks
+            self.transfer_target = to
+            self._transfer_ticks = self._election_ticks
             self._timeout_now_sent = False
             self.may_send = True
 

@@ -63,7 +63,10 @@ class Lessor:
 
     def stop(self) -> None:
         self._term = 0
-        self._ttls, self._expiries, self._queue, self._ending = {}, {}, [], set()
+        self._ttls = {}
+        self._expiries = {}
+        self._queue = []
+        self._ending = set()
 
     def pause(self, now: float) -> None:
         """Pause lease time while a long command is being applied."""

@@ -148,7 +148,8 @@ class Database:
             with explained(path):
                 open_sqlite.remove_leftovers(base_path)
                 open_sqlite.refuse_other_files(path)
-                is_new, has_wal = not path.exists(), open_sqlite.has_wal(path)
+                is_new = not path.exists()
+                has_wal = open_sqlite.has_wal(path)
                 with engine.begin() as tx:
                     open_sqlite.check_for_start(tx)
                 with engine.begin() as tx:

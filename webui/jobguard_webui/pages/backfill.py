@@ -86,7 +86,8 @@ def _first_window(job: str) -> Form:
 def _last(span: timedelta) -> Form:
     """Return the window that ends at this second, so that it includes a run of the current minute."""
     now = store().client.store_time() - _CLOCK_ACCURACY
-    start, end = field(now - span), field(now)
+    start = field(now - span)
+    end = field(now)
     return MultiDict({"start": start, "end": end, "zone": zone_name(viewer_zone())})
 
 

@@ -42,7 +42,8 @@ class RunLines:
     def moved(self, reader: Reader) -> list[str]:
         """Return the jobs whose number of open runs has changed since the last look."""
         counts = reader.read(*(reader.part("open", job, count_only=True) for job in self._lengths)).counts
-        before, self._lengths = self._lengths, dict(zip(self._lengths, counts, strict=True))
+        before = self._lengths
+        self._lengths = dict(zip(self._lengths, counts, strict=True))
         moved = [job for job, length in self._lengths.items() if length != before[job]]
         self._looked_at = time.monotonic()
         if moved:

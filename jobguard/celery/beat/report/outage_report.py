@@ -38,7 +38,10 @@ class OutageReport:
     def note_store_down(self, at: datetime) -> None:
         # If the last outage covers this moment, the store was back only briefly, and that outage continues.
         if not self._covers(at):
-            self._since, self._delays, self._dropped, self._has_news = at, {}, set(), False
+            self._since = at
+            self._delays = {}
+            self._dropped = set()
+            self._has_news = False
         self._until = None
         self._has_seen_waiting = False
 

@@ -164,7 +164,8 @@ class Definitions:
     _jobs: Mapping[str, ScheduledJob] | None = None
 
     def __post_init__(self) -> None:
-        self.store, self.source = self.registration.store, self.registration.source
+        self.store = self.registration.store
+        self.source = self.registration.source
         self.rows = SchedulerRows(self.store, self.source)
         self.originals = OriginalJobs(self.store, self.source)
 

@@ -10,7 +10,8 @@ _Work = tuple[str, str, str]
 
 def former_names(removed: Iterable[StoredSchedule], added: Iterable[StoredSchedule]) -> dict[str, str]:
     """Map each new job to the removed one with the same task, arguments and times, if the pair is certain."""
-    old, new = _by_work(removed), _by_work(added)
+    old = _by_work(removed)
+    new = _by_work(added)
     return {names[0]: old[work][0] for work, names in new.items() if len(names) == len(old[work]) == 1}
 
 

@@ -89,7 +89,8 @@ class StoreRounds:
 
     def _publish(self) -> float | None:
         shared = self._shared
-        lease, backlogs = shared.lease.id, self._backlogs
+        lease = shared.lease.id
+        backlogs = self._backlogs
         try:
             if lease and backlogs:
                 shared.client.put(
