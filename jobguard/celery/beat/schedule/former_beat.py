@@ -59,7 +59,8 @@ def last_sent(app: Celery, schedule_filename: str | None) -> dict[str, datetime]
 
 def retire_file(schedule_filename: str) -> bool:
     """Rename Celery's file, so that only `last_sent` finds it. Return False if that must be tried again."""
-    if dbm.whichdb(schedule_filename) is None:
+    # The result is empty for a file that is no database, such as /dev/null.
+    if not dbm.whichdb(schedule_filename):
         return True
     try:
         # A beat that has the file open keeps it current, and SQLite would lose its last writes.

@@ -260,3 +260,10 @@ def test_a_standby_renames_its_file_too(project: Project, monkeypatch: pytest.Mo
     with closing(Scheduler(app, schedule_filename=project.file)) as standby:
         eventually(lambda: standby.tick() >= 0 and dbm.whichdb(project.file) is None)
         assert standby._loop.term is None
+
+
+def test_a_file_that_is_not_celerys_stays(project: Project) -> None:
+    """A beat on a read-only disk is started with `--schedule /dev/null`."""
+    Path(project.file).touch()
+    project.switch_on(3 * HOUR)
+    assert Path(project.file).exists()
