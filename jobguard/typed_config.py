@@ -22,6 +22,7 @@ import logging
 import os
 import secrets
 import socket
+import sys
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -196,7 +197,7 @@ class TypedConfig[T]:
             # Check each change at once, so that a refusal is reported even if the program does not read.
             self._mirror._while_followed(self._check_change)
         checked = self._checked
-        if self._mirror.snapshot() is not checked.items:
+        if self._mirror.snapshot() is not checked.items or checked.value is None:
             checked = self._take(self._mirror.snapshot, Exception)
         if not self._has_built:
             self._has_built = True
@@ -219,12 +220,15 @@ class TypedConfig[T]:
     def _take(
         self, newest: Callable[[], Mapping[bytes, KeyValue]], refusing: type[BaseException]
     ) -> _Checked[T]:
-        """Check the stored values if they have changed. An error of the kind `refusing` is a refusal."""
+        """Check the stored values if they have changed. An error of the kind `refusing` is a refusal.
+
+        Without any object, the same values are checked again, because a file or a host may be back.
+        """
         while True:
             # In this order, older values never replace newer ones.
             before = self._checked
             items = newest()
-            if items is before.items:
+            if items is before.items and before.value is not None:
                 return before
             after = self._check(items, before, refusing)
             with self._replacing:
@@ -243,6 +247,8 @@ class TypedConfig[T]:
         try:
             return _Checked(items, "", self._object_of(items, before.value))
         except refusing as error:
+            if refusing is Exception and _is_time_limit(error):
+                raise
             last_good = self._inherited(before.value) if before.items is None else before.value
             return _Checked(items, self._reason(error, items), last_good)
 
@@ -324,6 +330,11 @@ class TypedConfig[T]:
 
     def _key(self, name: str) -> bytes:
         return (self._root + segment(name)).encode()
+
+
+def _is_time_limit(error: BaseException) -> bool:
+    """Celery's signal handler raises this in any code of a task, so it says nothing about the values."""
+    return isinstance(error, getattr(sys.modules.get("celery.exceptions"), "SoftTimeLimitExceeded", ()))
 
 
 def _contents(value: Any) -> object:

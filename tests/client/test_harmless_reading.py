@@ -13,6 +13,7 @@ from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
 import pytest
+from celery.exceptions import SoftTimeLimitExceeded
 
 from jobguard import Client, Config, ConfigurationError, Unavailable, observe
 from jobguard.live_config import reporter
@@ -162,3 +163,22 @@ def test_a_configuration_that_has_been_read_can_be_sent_to_another_process(clien
         plain_copy, typed_copy = pickle.loads(pickle.dumps((plain, typed)))
     with plain_copy.client, closing(plain_copy):
         assert (plain_copy["host"], typed_copy.value) == ("db2", Database("db2"))
+
+
+def test_a_program_without_an_object_checks_again_at_each_read(client: Client) -> None:
+    """The check reads a certificate, which is mounted a moment after the start."""
+    check = Mock(side_effect=FileNotFoundError("tls.pem"))
+    app = client.config("app", checked_by(check))
+    with pytest.raises(ConfigurationError, match="FileNotFoundError"):
+        _ = app.value
+    check.side_effect = None
+    assert app.value.text == "UTC"
+
+
+def test_a_soft_time_limit_in_a_check_reaches_the_task(client: Client) -> None:
+    check = Mock(side_effect=SoftTimeLimitExceeded())
+    app = client.config("app", checked_by(check))
+    with pytest.raises(SoftTimeLimitExceeded):
+        _ = app.value
+    check.side_effect = None
+    assert app.value.text == "UTC"
