@@ -568,9 +568,12 @@ def _sending_run(process: PoolProcess, request: Context) -> Occurrence | None:
 
 def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
     outage_s = boottime() - call.process.lease().answer_due_at
+    # Later calls overtake one that is sent again, and it may then make them skip. So it waits a while first.
+    keeps_order = not (call.option.per_run or call.option.postpones)
+    patience_s = call.process.settings.claim_timeout if keeps_order else _OVERDUE_S
     try:
         # Waiting for the store would hold up all tasks behind this one.
-        if call.unscheduled and outage_s > _OVERDUE_S:
+        if call.unscheduled and outage_s > patience_s:
             raise Unavailable(f"the worker has not reached the store for {outage_s:.0f} s")
         held = None
         if call.option.per:

@@ -451,6 +451,17 @@ def test_a_call_outlasts_an_outage_and_is_counted_if_it_is_then_skipped(
     assert deliver(**copies[0][0].options["headers"]) == ["skipped calls"]
 
 
+@pytest.mark.parametrize("option", [{"lock": ["customer"]}, {"once": ["customer"], "window": 60}])
+def test_a_call_keeps_its_place_in_a_short_outage(
+    process: PoolProcess, copies: list[tuple[Any, float]], option: dict[str, Any]
+) -> None:
+    """The store is back, but the worker has not renewed its lease yet."""
+    ours = call(process, option)
+    process._lease_file.write(replace(process.lease(), answer_due_at=boottime() - 5))
+    assert in_worker.run(process, ours.option, ours.task, ours.request, NAME, lambda: "ran") == "ran"
+    assert not copies
+
+
 def test_a_call_that_cannot_be_sent_again_keeps_waiting_for_its_limit(
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
