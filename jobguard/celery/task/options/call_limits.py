@@ -283,6 +283,11 @@ class LimitedCall:
                 if self.process.lease().id != lease.id:
                     self._step_aside(ours)
                     return None
+            # The key may have come at the end of an outage. Until the next renewal, a body would be stopped.
+            renewed_by = time.monotonic() + self.process.settings.claim_timeout
+            if self.process.lease_to_claim_on(renewed_by).id != lease.id:
+                self._step_aside(ours)
+                return None
             if time.monotonic() - began > SHORT_WAIT_S and not self._record_turn(ours):
                 return None
         except BaseException as error:

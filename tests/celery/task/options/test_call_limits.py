@@ -574,3 +574,24 @@ def test_a_call_reads_the_queue_again_if_its_watch_loses_an_event(
     monkeypatch.setattr(Watch, "poll", lose_the_event)
     monkeypatch.setattr(LimitedCall, "_look", look_or_fail)
     assert isinstance(call(process, {"lock": ["customer"], "wait": 3600}).take(), HeldKey)
+
+
+def test_a_call_that_gets_its_key_at_the_end_of_an_outage_awaits_the_renewal(
+    process: PoolProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    renewed = process.lease()
+    renewal = threading.Timer(0.3, process._lease_file.write, [renewed])
+    send_step = process.send
+
+    def answer_late(*args: Any) -> Any:
+        monkeypatch.setattr(process, "send", send_step)
+        answer = send_step(*args)
+        process._lease_file.write(replace(renewed, expires_at=boottime() + 1))
+        renewal.start()
+        return answer
+
+    monkeypatch.setattr(process, "send", answer_late)
+    call(process, {"lock": ["customer"]}).take()
+    may_start = process.lease().may_start()
+    renewal.join()
+    assert may_start
