@@ -425,14 +425,28 @@ def store_for_child() -> _ParentStore | None:
     """Return this process's store, namespace and login, unless the environment alone gives them."""
     names = (*_STORE, *_LOGIN)
     try:
-        configured = _configuration(current_app())
+        configured = _configuration(current_app(_or_twin))
         if all(configured(name) is None for name in names):
             return None
-        settings = Settings.current()
+        settings = Settings._read(configured)
     except Exception as error:  # noqa: BLE001 - a configuration is the project's code, which the child may not need
         logger.debug("jobguard: a child process cannot inherit the settings: %r", error)
         return None
     return _ParentStore({name: getattr(settings, name) for name in names}, _store_variables())
+
+
+def _or_twin(app: Any) -> Any:
+    """Return the app, or a twin with its settings of jobguard if it has not loaded its configuration yet.
+
+    If the app itself loaded it now, it would miss the handlers of `on_after_configure` that come later.
+    """
+    if app is None or app.configured:
+        return app
+    arguments = app.__reduce_keys__()
+    changes = {key: value for key, value in arguments["changes"].items() if _PREFIX in str(key).lower()}
+    return sys.modules["celery"].Celery(
+        **arguments | {"changes": changes, "fixups": ()}, set_as_current=False
+    )
 
 
 def _configuration(app: Any) -> Callable[[str], Any]:
@@ -600,11 +614,13 @@ def _names() -> list[str]:
     return [setting.name for setting in fields(Settings)]
 
 
-def current_app() -> Any:
+def current_app(substitute: Callable[[Any], Any] = lambda app: app) -> Any:
     """Return the Celery app whose settings this process uses, or None.
 
     Celery's current app belongs to the thread that has created it. In other threads, such as those of a web
     server, `celery.current_app` is a nameless stand-in, unless the project has called `set_default`.
+
+    The choice may read the apps' configurations. `substitute` says what to read and return in an app's place.
     """
     if (state := sys.modules.get("celery._state")) is None:
         return None
@@ -616,11 +632,11 @@ def current_app() -> Any:
     others = [app for app in list(state._apps) if app.set_as_current and named_default is None]
     apps = list(dict.fromkeys((*chosen, *sorted(others, key=lambda app: str(app.main)))))
     if len(apps) < 2:
-        return apps[0] if apps else default
+        return substitute(apps[0] if apps else default)
     # A second app mostly sends tasks to another project, and has no settings of jobguard.
-    if own := next(filter(_has_settings, chosen), None):
+    if own := next(filter(_has_settings, map(substitute, chosen)), None):
         return own
-    return _app_with_store(apps, current, default)
+    return _app_with_store([*map(substitute, apps)], substitute(current), substitute(default))
 
 
 def _is_stand_in(app: Any) -> bool:

@@ -57,9 +57,8 @@ def program(client: Client, tmp_path: Path) -> Program:
 
     def run(main: str, at_import: str = "", **variables: str) -> str:
         conf = {"jobguard_endpoints": client.urls, "jobguard_namespace": client.namespace}
-        (tmp_path / "proj.py").write_text(
-            f"from celery import Celery\napp = Celery()\napp.conf.update({conf})"
-        )
+        if not (proj := tmp_path / "proj.py").exists():
+            proj.write_text(f"from celery import Celery\napp = Celery()\napp.conf.update({conf})")
         (tmp_path / "reports.py").write_text(REPORTS)
         body = indent(f"import proj, jobguard, reports\n{dedent(main)}", "    ")
         (tmp_path / "manage.py").write_text(f"{dedent(at_import)}\nif __name__ == '__main__':\n{body}")
@@ -140,3 +139,34 @@ def test_a_child_starts_after_a_test_has_restored_sys_modules(program: Program) 
         child.join()
     """
     assert program(main) == "child ran"
+
+
+def test_an_early_child_costs_the_app_no_job(program: Program, tmp_path: Path) -> None:
+    tasks = """
+        import multiprocessing
+        from celery import Celery
+
+        app = Celery("shop")
+        manager = multiprocessing.Manager()
+
+        @app.on_after_configure.connect
+        def add_jobs(sender, **_):
+            sender.add_periodic_task(10, sender.signature("tick"), name="tick")
+    """
+    (tmp_path / "tasks.py").write_text(dedent(tasks))
+    assert program("import tasks\nprint(*tasks.app.conf.beat_schedule)") == "tick"
+
+
+@pytest.mark.parametrize(
+    ("key", "arguments"), [("CELERY_JOBGUARD_NAMESPACE", ", namespace='CELERY'"), ("JOBGUARD_NAMESPACE", "")]
+)
+def test_a_child_inherits_from_an_app_that_has_not_loaded_its_configuration(
+    program: Program, tmp_path: Path, key: str, arguments: str
+) -> None:
+    (tmp_path / "conf.py").write_text(f"CELERY_TIMEZONE = 'UTC'\n{key} = 'shop'")
+    (tmp_path / "proj.py").write_text(
+        "from celery import Celery\n"
+        "app = Celery(broker='memory://')\n"
+        f"app.config_from_object('conf'{arguments})"
+    )
+    assert program("print(reports.in_child(reports.namespace), proj.app.configured)") == "shop False"
