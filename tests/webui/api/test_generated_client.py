@@ -168,7 +168,7 @@ def test_a_generated_client_works_for_every_operation(
         assert ask("schedules_cancel_backfill", job.id, body=cancel).parsed.stopped == count
         follower = awaiting(Open(n=1, r=0, job="report", nominal=NOW, task="t"), {"nightly": NOW}, NOW)
         put(client, Keys(client.namespace).open(follower.occurrence), follower)
-        proceed = models.Proceed(reason="a test")
+        proceed = models.ProceedRequest(reason="a test")
         assert not ask("runs_proceed", observe.run_id(follower.occurrence), body=proceed).parsed.after
         paused = ask(
             "schedules_pause", job.id, body=models.Pause(reason="a test", until=NOW + timedelta(days=1))
