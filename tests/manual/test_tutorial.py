@@ -26,6 +26,7 @@ ONLY_READS = ("jobguard status", "jobguard runs list", "jobguard runs show", "ca
 VARYING = {
     r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?(Z| UTC)": "TIME",
     r"([\d.]+ (s|min) )+(?=after the first alarm)": "TIME ",
+    r"(?<=  )[\d.]+ s(?=  )": "TOOK",
     r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}": "ID",
     r"pid \d+  +\d+  ": "pid ID  TOKEN  ",
     r"pid \d+": "pid ID",
