@@ -3,7 +3,7 @@
 import html
 import json
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -12,8 +12,11 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
 from jobguard.cli import main
-from jobguard.runs.keys import Keys
-from tests.harness.sample_records import ANN
+from jobguard.operate.holds import KeptHold
+from jobguard.runs.after import awaiting
+from jobguard.runs.keys import Keys, stamp
+from jobguard.runs.records.run import Open
+from tests.harness.sample_records import ANN, NOW, put
 from tests.webui.conftest import OURS
 from tests.webui.random_operator.forms import Document
 
@@ -91,3 +94,27 @@ def test_all_three_agree(client: Client, pages: FlaskClient, api: FlaskClient, c
         assert effect(client, job) != before
         effects.add(effect(client, job))
     assert len(effects) == 1
+
+
+def test_all_three_warn_that_a_hold_delays_a_run_that_may_proceed(
+    client: Client, pages: FlaskClient, api: FlaskClient
+) -> None:
+    def follower(job: str) -> str:
+        run = awaiting(Open(n=1, r=0, job=job, nominal=NOW, task="t"), {"billing": NOW}, NOW)
+        put(client, Keys(client.namespace).open(run.occurrence), run)
+        return observe.run_id(run.occurrence)
+
+    KeptHold(client, ANN, lasts=timedelta(hours=1), ttl_s=3600)
+    store = {"JOBGUARD_ENDPOINTS": ",".join(client.urls), "JOBGUARD_NAMESPACE": client.namespace}
+    reason = {"reason": "repair"}
+    follower("by_command")
+    arguments = ["runs", "proceed", "by_command", stamp(NOW), "--reason", "repair"]
+    answers = (
+        CliRunner(env=store | {"JOBGUARD_TIMEOUT": "30"}).invoke(main, arguments).output,
+        pages.post(
+            f"/runs/{follower('by_page')}/proceed", data=reason, headers=OURS, follow_redirects=True
+        ).text,
+        api.post(f"/api/v1/runs/{follower('by_rest')}/proceed", json=reason).text,
+    )
+    for answer in answers:
+        assert "holds all jobs, so the run waits until that has ended." in answer

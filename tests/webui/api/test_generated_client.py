@@ -169,7 +169,8 @@ def test_a_generated_client_works_for_every_operation(
         follower = awaiting(Open(n=1, r=0, job="report", nominal=NOW, task="t"), {"nightly": NOW}, NOW)
         put(client, Keys(client.namespace).open(follower.occurrence), follower)
         proceed = models.ProceedRequest(reason="a test")
-        assert not ask("runs_proceed", observe.run_id(follower.occurrence), body=proceed).parsed.after
+        started = ask("runs_proceed", observe.run_id(follower.occurrence), body=proceed).parsed
+        assert not observe.run(client, started.run_id).after
         paused = ask(
             "schedules_pause", job.id, body=models.Pause(reason="a test", until=NOW + timedelta(days=1))
         )

@@ -9,7 +9,8 @@ from flask import Blueprint, g, url_for
 from msgspec.structs import replace
 
 from jobguard import observe
-from jobguard.operate import actions, followers, manual_runs, stacks, warnings
+from jobguard.observe.ids import occurrence_of
+from jobguard.operate import actions, manual_runs, stacks, warnings
 from jobguard.operate.audited import IdempotentRequest, KeyReused
 from jobguard.operate.manual_runs import NotConfirmed
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
@@ -177,10 +178,10 @@ def stop(id: Id, asked: Stop) -> observe.Run:
 
 @bp.post("/<id>/proceed")
 @operation()
-def proceed(id: Id, asked: ProceedRequest) -> observe.Run:
+def proceed(id: Id, asked: ProceedRequest) -> Started:
     """Start a run that waits for the runs in its `after`, although they have not succeeded."""
-    followers.proceed(store().client, id, actor=by_api(asked.reason))
-    return observe.run(store().client, id)
+    outcome = actions.proceed(store().client, id, actor=by_api(asked.reason))
+    return _started(occurrence_of(id), outcome.warnings)
 
 
 def _started(run: Occurrence, raised: Iterable[ActionWarning]) -> Started:
