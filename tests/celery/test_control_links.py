@@ -9,6 +9,7 @@ from functools import partial
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
@@ -292,6 +293,20 @@ def test_another_request_passes_a_late_reply_on(app: Celery, broker_url: str) ->
         assert not control_links.broadcast(app, "ping", reply=True, timeout=0.01, on_late=late.append)
         may_reply.set()
         eventually(lambda: not ask(app, "ping", ["w2"]) and late)
+    assert late == [{"w1": "pong"}]
+
+
+def test_an_idle_beat_passes_a_late_reply_on(app: Celery, broker_url: str) -> None:
+    may_reply = threading.Event()
+    late: list[Any] = []
+    promises = Promises(app, 15.0, store_answers=lambda _: True, joined_at=lambda: 0.0)
+    with (
+        worker(app, broker_url, lambda *_: may_reply.wait(PATIENCE_S)),
+        patch("jobguard.celery.beat.recover.promises.keep_alive"),
+    ):
+        assert not control_links.broadcast(app, "ping", reply=True, timeout=0.01, on_late=late.append)
+        may_reply.set()
+        eventually(lambda: promises.stay_ready() or late)
     assert late == [{"w1": "pong"}]
 
 

@@ -295,6 +295,15 @@ def test_a_thread_has_the_settings_of_the_app_that_the_main_thread_has_created()
 
 
 @pytest.mark.usefixtures("no_apps")
+def test_a_client_refuses_a_misspelt_setting_of_the_current_app() -> None:
+    with (
+        Celery("shop", changes={"jobguard_namespac": "shop"}),
+        pytest.raises(ConfigurationError, match="did you mean jobguard_namespace"),
+    ):
+        Settings.current()
+
+
+@pytest.mark.usefixtures("no_apps")
 def test_a_later_app_without_settings_does_not_hide_the_default_app() -> None:
     with Celery("shop", changes={"jobguard_namespace": "shop"}) as shop, Celery("billing"):
         shop.set_default()

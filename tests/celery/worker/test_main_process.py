@@ -47,7 +47,7 @@ from jobguard.settings import Settings
 from jobguard.system.clock import boottime
 from jobguard.system.threads import BackgroundWork
 from tests.celery.worker.pool_reports import TASK, claim, delivery, report, request_of
-from tests.harness.patience import in_time
+from tests.harness.patience import PATIENCE_S, in_time
 from tests.harness.ports import refusing_port
 from tests.harness.workers import Bench, until
 
@@ -451,3 +451,19 @@ def test_background_work_with_a_bug_is_not_dropped(monkeypatch: pytest.MonkeyPat
         assert "a bug" in caplog.text
     finally:
         background.stop(30)
+
+
+def test_a_worker_looks_after_its_predecessors_as_soon_as_it_has_a_lease(
+    bench: Bench, directory: WorkerDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A beat may start a rerun before the first audit, which comes after a third of the lease's time."""
+    settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=3600)
+    main = MainProcess(Shared(settings, directory, "w1@test"), advertisement("w1@test", "prefork", 1))
+    has_sent = threading.Event()
+    monkeypatch.setattr(main, "_audit", lambda: None)
+    monkeypatch.setattr(main.outbox, "send_left", has_sent.set)
+    main.start()
+    try:
+        in_time(has_sent.wait(PATIENCE_S))
+    finally:
+        main.stop()
