@@ -76,7 +76,7 @@ class Ledger:
         return end.outcome if end else Outcome.DROPPED
 
     def ended(self, week: Week) -> Iterator[Ended]:
-        """Yield how each planned run has ended. A job that is gone has no runs."""
+        """Yield how each planned run has ended. A job that is gone for less than a day misses its runs."""
         every_s = {job.name: job.every_s for job in week.jobs}
         pauses = list(week.periods(Act.PAUSE, Act.RESUME))
         outages = list(week.periods(Act.STOP_BEAT, Act.START_BEAT))
@@ -87,8 +87,8 @@ class Ledger:
             if end := self.ends.get(run):
                 # A run that was killed is lost only when its lease has expired.
                 yield Ended(job, due, end.outcome, end.at, end.at + MINUTE * (end.outcome is Outcome.LOST))
-            elif any(since <= due < until for since, until in gone):
-                continue
+            elif back := [until for since, until in gone if since <= due < until]:
+                yield Ended(job, due, Outcome.MISSED, back[0], back[0] + MINUTE)
             elif any(since <= due < until for since, until in pauses):
                 yield Ended(job, due, Outcome.PAUSED, due, due + MINUTE)
             elif back := [until for since, until in self.holds if since <= due + every_s[job] < until]:
