@@ -104,7 +104,7 @@ def _collect(*_: object) -> None:
 
 
 if __name__ == "__main__":
-    from jobguard.cli import main, run  # noqa: F401 - so that the new processes have it
+    from jobguard.cli import main, run, run_once  # noqa: F401 - so that the new processes have them
 
     # libfaketime 0.9.10 lets `time.sleep` fail if it does not move the monotonic clock, too. If it moves
     # that, locks with a timeout wait for ever.

@@ -18,5 +18,7 @@ def kind() -> Kind:
 
 
 @pytest.fixture
-def operator(app: Flask, client: Client) -> Operator:
+def operator(app: Flask, client: Client, monkeypatch: pytest.MonkeyPatch) -> Operator:
+    # The workers are only records, so none will answer.
+    monkeypatch.setattr("jobguard.operate.stacks.STACK_ANSWER_S", 0.01)
     return Operator(app, World(client, Random(SEED)))

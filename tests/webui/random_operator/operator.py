@@ -183,9 +183,11 @@ class Operator:
         rows = re.findall(r'">([^<]+)</a></th>\s*<td class="lead">(.*)', self._get("/schedules/").text)
         badges = {unescape(job): re.findall(r"</svg>([^<]+)", cell) for job, cell in rows}
         assert badges.keys() == world.jobs or len(badges) == 50 < len(world.jobs)
+        with_setbacks = {health.job for health in job_health(world.client).items if health.setbacks}
         for job, words in badges.items():
+            assert "undone work" not in words or job in with_setbacks, job
             assert ("paused" in words) == (job in world.paused), job
-            said = set(words) - {"paused", "silenced", "healthy", "new"}
+            said = set(words) - {"paused", "silenced", "healthy", "new", "undone work"}
             assert said == ({state_name(problems[job])} if job in problems else set()), job
 
         wanted = {job: job in world.paused for job in world.jobs}
