@@ -58,7 +58,8 @@ class Scene:
         return CliRunner(env=environment).invoke(main, shlex.split(line)[1:], catch_exceptions=False)
 
     def beat(self, host: str, scheduler: str = "") -> int:
-        value = json.dumps({"host": host, "value": scheduler})
+        # Released beats have written `level`, and their senders of webhooks ask for it in tests/released.
+        value = json.dumps({"host": host, "value": scheduler, "level": 1})
         return int(self.client.put(self.client.key("elections", "beat", "1", host), value).revision)
 
     def without_beats(self, *hosts: str) -> None:
