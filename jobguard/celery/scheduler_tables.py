@@ -71,7 +71,7 @@ def close_django_connections(*, keep_young: bool = False) -> None:
 
 
 def close_broken_django_connections() -> None:
-    """Close those of this thread's connections that the database has closed, as it does at a restart."""
+    """Close this thread's connections if the database has closed them, as it does at a restart."""
     if database := _django_database():
         for connection in database.connections.all(initialized_only=True):
             if connection.connection is not None and not connection.is_usable():

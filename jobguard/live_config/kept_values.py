@@ -31,7 +31,7 @@ _NAMES_LOGGED = 10
 
 
 class _Store(Enum):
-    """How the store that answers is related to the one that this process read before."""
+    """How the answering store is related to the store that this process read before."""
 
     SAME = auto()
     RESTORED = auto()

@@ -131,7 +131,7 @@ def plan_backfill(client: Client, job: str, start: datetime, end: datetime) -> B
 def carry_out(
     client: Client, plan: BackfillPlan, *, count: int, identity: str | None, actor: Actor, no_after: bool
 ) -> list[Occurrence]:
-    """Start a plan's runs, if it is the one that the caller has confirmed."""
+    """Start a plan's runs, provided that the caller has confirmed this plan."""
     window = plan.window
     schedule = plan.schedule
     if window.count != count:

@@ -46,7 +46,7 @@ class WorkerProcess(Record, frozen=True, kw_only=True):
 
 
 class DeadNeighbours:
-    """Keeps this worker's file, and deals with those of dead workers. Both need a reachable store."""
+    """Keeps this worker's file, and handles the files of dead workers. Both need a reachable store."""
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared

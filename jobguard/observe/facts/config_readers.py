@@ -376,7 +376,7 @@ def _keys_of_types(reader: Reader, reports: Sequence[StoredReport], scope: Scope
 
 
 def troubled_reports(reader: Reader, kvs: Iterable[KeyValue]) -> list[ReaderReport]:
-    """Return those of these reports that are about the current values, and have a failure or lost values."""
+    """Return the reports about the current values that have a failure or lost values."""
     troubled = [report for report in reports_in(kvs) if report.record.failure or report.record.kept]
     stored = read_stored(reader, (report.record.prefix for report in troubled))
     return [report.record for report in troubled if has_followed(report, stored[report.record.prefix])]

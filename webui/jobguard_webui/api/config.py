@@ -205,7 +205,7 @@ def status(prefix: Prefix = "") -> observe.ConfigStatus:
 @bp.post("/config-dismissals")
 @operation(raises=(observe.NotFound, Superseded))
 def dismiss(asked: WantedDismissal) -> DismissedReaders:
-    """Stop waiting for readers that have ended. One that is still running lists itself again."""
+    """Stop waiting for readers that have ended. A reader that is still running lists itself again."""
     if bool(asked.reader) == bool(asked.host):
         raise ConfigurationError("name either a reader or a host")
     actor = by_api(asked.reason)

@@ -573,7 +573,7 @@ def _sending_run(process: PoolProcess, request: Context) -> Occurrence | None:
 
 def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
     outage_s = boottime() - call.process.lease().answer_due_at
-    # Later calls overtake one that is sent again, and it may then make them skip. So it waits a while first.
+    # A call that is sent again loses its place, and may make later calls skip. So it waits a while first.
     keeps_order = not (call.option.per_run or call.option.postpones)
     patience_s = call.process.settings.claim_timeout if keeps_order else _OVERDUE_S
     try:
