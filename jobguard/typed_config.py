@@ -22,7 +22,6 @@ import logging
 import os
 import secrets
 import socket
-import sys
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -42,6 +41,7 @@ from jobguard.live_config.field_types import (
     decoded,
     encoded,
     forbids_other_keys,
+    is_time_limit,
     is_usable,
     prepare,
     stored_names,
@@ -247,7 +247,7 @@ class TypedConfig[T]:
         try:
             return _Checked(items, "", self._object_of(items, before.value))
         except refusing as error:
-            if refusing is Exception and _is_time_limit(error):
+            if refusing is Exception and is_time_limit(error):
                 raise
             last_good = self._inherited(before.value) if before.items is None else before.value
             return _Checked(items, self._reason(error, items), last_good)
@@ -330,11 +330,6 @@ class TypedConfig[T]:
 
     def _key(self, name: str) -> bytes:
         return (self._root + segment(name)).encode()
-
-
-def _is_time_limit(error: BaseException) -> bool:
-    """Celery's signal handler raises this in any code of a task, so it says nothing about the values."""
-    return isinstance(error, getattr(sys.modules.get("celery.exceptions"), "SoftTimeLimitExceeded", ()))
 
 
 def _contents(value: Any) -> object:

@@ -1,6 +1,7 @@
 """Inspect the class that a program gives as the type of its configuration, and convert its fields."""
 
 import dataclasses
+import sys
 from collections.abc import Iterator
 from pathlib import PurePath
 from typing import Any, get_origin
@@ -90,3 +91,8 @@ def stored_names(kind: Any) -> dict[str, str]:
 def forbids_other_keys(kind: Any) -> bool:
     plain = get_origin(kind) or kind
     return issubclass(plain, msgspec.Struct) and plain.__struct_config__.forbid_unknown_fields
+
+
+def is_time_limit(error: BaseException) -> bool:
+    """Whether Celery has interrupted a type's check. That error says nothing about the values."""
+    return isinstance(error, getattr(sys.modules.get("celery.exceptions"), "SoftTimeLimitExceeded", ()))
