@@ -24,6 +24,7 @@ from jobguard.runs.records.run import Active, Verdict
 from jobguard.runs.records.waiting_calls import CallBacklog, WaitingCalls
 from jobguard_webui import create_app
 from tests.harness import debian
+from tests.harness.patience import PATIENCE_S
 from tests.harness.ports import REFUSING
 from tests.harness.prometheus import RULES, ask, firing, scraping
 from tests.harness.sample_records import NOW, done, ended, put, run_of
@@ -172,7 +173,7 @@ def promtool(*arguments: object, given: str = "") -> None:
         input=given,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=PATIENCE_S,
         check=False,
     )
     assert ran.returncode == 0, ran.stdout + ran.stderr
