@@ -114,6 +114,8 @@ def _recovery(drill: Drill, site: Site, began: float, repaired: float) -> Span:
 
     deadline = repaired + _RECOVERY_MAX_S
     _wait(lambda: _have_succeeded(site, drill.due, repaired), deadline)
+    if drill.drops_runs:
+        _wait(lambda: _last_round(site) > repaired, deadline)
     time.sleep(_AFTERMATH_S)
     _wait(is_over, deadline)
     return Span(began, repaired, time.time())

@@ -31,6 +31,7 @@ class Drill:
     - `meanwhile` is a second fault, which comes only with the lasting one.
     - `brief_s` is 0 for a fault that never ends by itself.
     - With `meets_tenants`, the fault begins while the beat sends a message for each tenant.
+    - If it `drops_runs`, nothing is caught up, so a job is well again only after its next regular run.
     """
 
     fault: Fault
@@ -40,6 +41,7 @@ class Drill:
     meanwhile: Fault = lambda _: nullcontext()
     brief_s: float = 10
     meets_tenants: bool = False
+    drops_runs: bool = False
     has_sender: bool = True
     harms_no_task: bool = False
 
@@ -100,7 +102,7 @@ DRILLS = {
     "staging-shares-namespace": Drill(faults.staging_in_namespace, harm=Harm.AT_RISK, brief_s=0),
     # This also stands for the locked tables of django-celery-beat.
     "scheduler-hangs": Drill(faults.scheduler_hangs, OWN_SCHEDULER),
-    "schedule-emptied": Drill(faults.schedule_emptied),
+    "schedule-emptied": Drill(faults.schedule_emptied, drops_runs=True),
     "worker-killed": Drill(lambda site: killed(site.worker)),
     "worker-killed-repeatedly": Drill(faults.long_job_kills_worker, due=Due.LONG, brief_s=0),
     "worker-frozen": Drill(lambda site: frozen(site.worker)),
