@@ -180,3 +180,20 @@ def test_a_run_that_may_still_start_stays_open_and_does_not_count_as_published(
     stage.at(95)
     stage.recover(leader)
     assert (len(work(stage)), concerns(stage)) == (1, [])
+
+
+@pytest.mark.parametrize(("refusals", "sent_by"), [(1, 60.5), (2, 66)])
+def test_a_waiting_run_is_tried_again_at_once_if_its_predecessor_was_still_freeing_the_lock(
+    stage: Stage, refusals: int, sent_by: float
+) -> None:
+    leader = stage.term(job(overlap="queue-one"))
+    stage.broker, stage.error = Sent.LOCKED, "no message"
+    stage.at(60)
+    leader.plan_due()
+    for _ in range(refusals):
+        stage.recover(leader)
+    stage.broker, stage.fleet.state = Sent.YES, Workers.GUARDED
+    for second in (60.5, 66):
+        stage.at(second)
+        stage.recover(leader)
+        assert [each.published for each in stage.open()] == [second >= sent_by]

@@ -201,7 +201,10 @@ class Dispatcher:
         if sent in (Sent.NO, Sent.UNANSWERED):
             self._broker_down_until = self.store.clock() + _WITHOUT_BROKER
             self._broker_error = result.why
-        if sent in (Sent.NOT_YET, Sent.PENDING, Sent.LOCKED):
+        if sent is Sent.LOCKED and message not in self._paused:
+            # The run before may have just ended, and its library frees the lock only after the verdict.
+            self._paused[message] = LONG_AGO
+        elif sent in (Sent.NOT_YET, Sent.PENDING, Sent.LOCKED):
             self._paused[message] = self.store.clock() + _NOT_YET
         if sent in (Sent.REJECTED, Sent.MAYBE, Sent.UNANSWERED, Sent.UNSEEN):
             self._paused[message] = self.store.clock() + AFTER_FAILURE
