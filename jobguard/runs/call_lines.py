@@ -113,6 +113,7 @@ class _Line[M]:
     tickets: list[Ticket[M]] = field(default_factory=list)
     seen: QueueRoom = _NOT_READ
     moved_at: float = 0.0
+    has_spare_slot: bool = False
 
     @property
     def wants_ticket(self) -> bool:
@@ -149,6 +150,7 @@ class Lines[M]:
         self._first_read_at = math.inf
         self._garbage: list[Ticket[M]] = []
         self._failed_at = -math.inf
+        self._looked_at = -math.inf
         self.nonces: set[str] = set()
         """The tickets that are in use. Other entries of this worker are abandoned, unless a body has them."""
 
@@ -183,6 +185,15 @@ class Lines[M]:
         """Whether the store has said that a line must wait for its limit."""
         return bool(self._read_at)
 
+    def take_underused(self, size: int) -> set[str]:
+        """Return the keys whose calls wait only for the pool, once for each read that found a free slot."""
+        if len(self._in_pool) < size:
+            return set()
+        lines = [line for line in self._wanting if line.has_spare_slot]
+        for line in lines:
+            line.has_spare_slot = False
+        return {line.name for line in lines}
+
     # --- the store ---
 
     def next_round(self, now: float, lease: int, size: int) -> Round[M] | None:
@@ -201,6 +212,10 @@ class Lines[M]:
             due = (line for line, at in self._read_at.items() if at <= now)
             lines |= dict.fromkeys(heapq.nsmallest(_PER_REQUEST, due, key=self._read_at.__getitem__))
             self._first_read_at = min(self._read_at.values(), default=math.inf)
+        # A full pool asks for no ticket, so it would not see the slots that it leaves idle.
+        if len(self._in_pool) >= size and now >= self._looked_at + _PAUSE_MAX_S:
+            self._looked_at = now
+            lines |= dict.fromkeys(itertools.islice(self._wanting, _PER_REQUEST))
         reads = tuple((line.name, line.limit) for line in lines if line)[:_PER_REQUEST]
         deletes = self.take_garbage()
         return Round(deletes, tuple(writes), reads, lease) if deletes or reads else None
@@ -256,6 +271,7 @@ class Lines[M]:
         if (room.places, room.slots) != (line.seen.places, line.seen.slots):
             line.moved_at = now
         line.seen = room
+        line.has_spare_slot = len(room.places) < room.slots
         for ticket in [ticket for ticket in line.tickets if ticket not in self._granted]:
             if ticket.place not in room.places or _is_ahead_of_waiting_run(ticket, room):
                 self._withdraw(ticket)

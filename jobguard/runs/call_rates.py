@@ -10,7 +10,7 @@ as an entry or as a count. So the last of any calls that start within one window
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from jobguard.etcd.txn import (
@@ -25,7 +25,7 @@ from jobguard.etcd.txn import (
 from jobguard.etcd.wire import KeyValue, RequestOp, TxnResponse
 from jobguard.runs.call_limits import QueuedCall
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.transaction_parts import Transaction, only_if
 
 # A window has at most this many counts, however high its limit is.
@@ -44,12 +44,14 @@ class Limit:
 class QueueRoom:
     """The queue of a key at one moment. The first `slots` of its entries, the `places`, may start.
 
-    If recent starts take up slots, the first of those is free again in `free_in_s`.
+    If recent starts take up slots, the first of those is free again in `free_in_s`. `calls` has the task id
+    and the retry of each entry that a pool process has written.
     """
 
     places: tuple[bytes, ...]
     slots: int
     free_in_s: float = 0.0
+    calls: tuple[tuple[str, int], ...] = ()
 
     def admits(self, place: bytes) -> bool:
         return place in self.places[: max(self.slots, 0)]
@@ -64,11 +66,12 @@ def reads(keys: Keys, name: str, limit: Limit, now: float) -> tuple[RequestOp, .
     return entries, get_op(oldest, prefix_end(keys.prefix("starts", name)))
 
 
-def room(limit: Limit, now: float, entries: Iterable[KeyValue], counts: Iterable[KeyValue] = ()) -> QueueRoom:
+def room(limit: Limit, now: float, entries: Sequence[KeyValue], counts: Iterable[KeyValue] = ()) -> QueueRoom:
     places = tuple(kv.key for kv in sorted(entries, key=lambda kv: kv.create_revision))
     recent = {int(kv.key.rpartition(b"/")[2]) / 1000: int(kv.version) for kv in counts}
     free_in_s = min(recent) + limit.per_s - now if recent else 0.0
-    return QueueRoom(places, limit.at_most - sum(recent.values()), max(free_in_s, 0.0))
+    calls = tuple((call.task_id, call.r) for call in readable(entries, QueuedCall) if call.task_id)
+    return QueueRoom(places, limit.at_most - sum(recent.values()), max(free_in_s, 0.0), calls)
 
 
 def enter(keys: Keys, turn: QueuedCall, lease: int, limit: Limit, now: float) -> Transaction[QueueRoom]:

@@ -233,3 +233,13 @@ def rated_too(number: int, gate: str | None = None) -> int:
 @app.task(name="by_number", jobguard={"limit": ["number"], "at_most": 1})
 def by_number(number: int, gate: str | None = None) -> int:
     return numbered(number, gate)
+
+
+@app.task(name="two_in_line", jobguard={"limit": [], "at_most": 2})
+def two_in_line(number: int, gate: str | None = None) -> int:
+    return numbered(number, gate)
+
+
+@app.task(name="throttled", rate_limit="2/s", jobguard={"limit": [], "at_most": 1})
+def throttled(number: int, gate: str | None = None) -> int:
+    return numbered(number, gate)

@@ -3,6 +3,8 @@
 import itertools
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from jobguard.runs.call_lines import PASSES_ON_S, UNUSED_MAX_S, Lines, Ticket, WaitingCall
 from jobguard.runs.call_rates import Limit, QueueRoom
 from jobguard.runs.keys import Keys
@@ -42,7 +44,9 @@ class Worker:
             for ticket in request.writes:
                 self.queues.setdefault(ticket.name, []).append(ticket.place)
             self.lines.learn(
-                request, [QueueRoom(tuple(self.queues[name]), 1) for name, _ in request.reads], self.now
+                request,
+                [QueueRoom(tuple(self.queues.get(name, ())), 1) for name, _ in request.reads],
+                self.now,
             )
 
     def end(self, name: str) -> list[str]:
@@ -88,6 +92,23 @@ def test_a_slot_that_a_full_pool_cannot_use_is_given_up() -> None:
     assert worker.work(1.1 * UNUSED_MAX_S) == ["b1"]
     assert not worker.queues["a"]
     assert worker.end("b1") == ["a1"]
+
+
+@pytest.mark.parametrize(("holder", "underused"), [([], {"a"}), ([b"another worker's"], set())])
+def test_a_full_pool_notices_once_a_second_that_it_leaves_a_slot_idle(
+    holder: list[bytes], underused: set[str]
+) -> None:
+    worker = Worker(size=1)
+    worker.queues["a"] = [b"a call that ends"]
+    worker.add("b1", "a1")
+    assert worker.work() == ["b1"]
+    assert worker.lines.take_underused(1) == set()
+    worker.queues["a"] = holder
+    worker.work(0.9)
+    assert worker.lines.take_underused(1) == set()
+    worker.work(0.1)
+    assert worker.lines.take_underused(2) == set()
+    assert [worker.lines.take_underused(1) for _ in range(2)] == [underused, set()]
 
 
 def test_many_full_keys_share_few_requests_and_leave_no_ticket_behind() -> None:

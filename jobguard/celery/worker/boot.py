@@ -238,6 +238,11 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
         if room:
             room.hand_back()
 
+    def terminate(self, worker: Any) -> None:
+        """Requeue the waiting calls at a cold shutdown too. Celery knows only those that it has counted."""
+        if room := getattr(worker, _ROOM, None):
+            room.hand_back()
+
     def register_with_event_loop(self, worker: Any, hub: Any) -> None:
         """Keep noting that the event loop runs, and let Celery soon notice a killed pool process."""
         # An earlier connection to the broker may have left its timers.

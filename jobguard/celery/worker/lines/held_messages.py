@@ -48,6 +48,11 @@ class HeldMessage:
         return str(self.request.message.delivery_tag)
 
     @property
+    def queue(self) -> str:
+        """Without an exchange, the routing key is the queue's name."""
+        return str(self.request.message.delivery_info["routing_key"])
+
+    @property
     def size(self) -> int:
         return len(self.request.message.body)
 
@@ -123,6 +128,9 @@ class HeldMessages:
         if held in self._uncounted:
             self._uncounted.remove(held)
             self._uncounted_bytes -= held.size
+
+    def is_beyond_prefetch(self, held: HeldMessage) -> bool:
+        return held in self._uncounted
 
     def make_room(self) -> None:
         """Take the held messages out of the prefetch count, so that the broker sends the next ones."""

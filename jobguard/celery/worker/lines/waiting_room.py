@@ -5,6 +5,7 @@ does so only for the prefork pool on Redis. Elsewhere a call goes straight to th
 again with a countdown if the limit is full.
 
 If the connection to the broker fails, or the worker shuts down, all waiting calls go back to their queues.
+So do the calls of a queue that it no longer consumes.
 
 Invariant: all of this runs in Celery's event loop, or after its end. Only `StoreRounds` talks to the store.
 """
@@ -45,6 +46,8 @@ _SHOWN_AFTER_S = 1.0
 # A scheduled run goes to the pool this long before its deadline, to get a verdict that names the limit.
 _BEFORE_DEADLINE_S = 1.5
 _REQUEUED_PER_TICK = 500
+# If no other worker takes these calls, this one fetches them again. That must cost little.
+_SHARED_PER_TICK = 100
 # PostgreSQL refuses a much longer key, and with it the whole request for many lines.
 _KEY_BYTES_MAX = 1500
 
@@ -52,7 +55,8 @@ _KEY_BYTES_MAX = 1500
 class WaitingRoom:
     """`_waiting` has the calls in the lines, and `_leaving` the messages that must go back to the broker.
 
-    `_in_pool` has the request of each ticket that is in use, and since when.
+    `_by_id` finds a waiting call by its task id and retry. `_in_pool` has the request of each ticket that is
+    in use, and since when. `_queues` are those that the worker consumed at the last tick.
     """
 
     def __init__(self, shared: Shared, worker: Any) -> None:
@@ -65,6 +69,8 @@ class WaitingRoom:
         self._hub: Any = None
         self._errors: tuple[type[Exception], ...] = ()
         self._waiting: dict[WaitingCall[HeldMessage], None] = {}
+        self._by_id: dict[tuple[str, int], WaitingCall[HeldMessage]] = {}
+        self._queues: set[str] = set()
         self._deadlines: dict[WaitingCall[HeldMessage], float] = {}
         self._leaving: dict[HeldMessage, None] = {}
         self._in_pool: dict[Ticket[HeldMessage], tuple[Any, float]] = {}
@@ -115,6 +121,8 @@ class WaitingRoom:
         request.waits_in_line = True
         worker_state.reserved_requests.discard(request)
         self._waiting[call] = None
+        if not call.is_run:
+            self._by_id[_id_and_retry(request)] = call
         header = read_header(request.request_dict.get(HEADER)) if call.is_run else None
         if header and header.deadline and not request.request_dict.get("retries"):
             self._deadlines[call] = header.deadline
@@ -149,7 +157,8 @@ class WaitingRoom:
 
     def _hold(self, request: Any) -> WaitingCall[HeldMessage] | None:
         option: CallLimitOption | None = getattr(request.task, "_jobguard_option", None)
-        if option is None or not option.postpones:
+        # Celery has already admitted the call to its `rate_limit`, so calls from a line would exceed that.
+        if option is None or not option.postpones or request.task.rate_limit:
             return None
         try:
             name = option.name(request.args, request.kwargs)
@@ -206,6 +215,9 @@ class WaitingRoom:
         if rooms is not None:
             self._unanswered_since = math.inf
         self._lines.learn(sent, rooms, time.monotonic())
+        # Let the pool drop second deliveries now. In their turn, the original would be gone from the queue.
+        in_store = dict.fromkeys(key for room in rooms or () for key in room.calls)
+        self._start_without_ticket([self._by_id[key] for key in in_store if key in self._by_id])
         self._advance()
 
     def _plan_waking(self) -> None:
@@ -242,7 +254,13 @@ class WaitingRoom:
         self._in_pool[ticket] = request, time.monotonic()
         request.request_dict[TICKET] = CallTicket(ticket.nonce, ticket.place, ticket.passes_on)
         request.on_end = partial(self._ended, ticket)
-        self._to_pool(request)
+        self._give_to_pool(request)
+
+    def _start_without_ticket(self, calls: Sequence[WaitingCall[HeldMessage]]) -> None:
+        self._lines.remove(calls)
+        for call in calls:
+            if call in self._waiting and self._leaves_for_pool(call):
+                self._give_to_pool(call.message.request)
 
     def _leaves_for_pool(self, call: WaitingCall[HeldMessage]) -> bool:
         """Return a call that has left its line to Celery. False if it must not start in this worker."""
@@ -257,6 +275,12 @@ class WaitingRoom:
             held.request.waits_in_line = False
             return True
         return False
+
+    def _give_to_pool(self, request: Any) -> None:
+        # Celery scales its pool when a message arrives, and the calls in the lines do not count then.
+        if scaler := getattr(self._worker, "autoscaler", None):
+            scaler.maybe_scale()
+        self._to_pool(request)
 
     def _ended(self, ticket: Ticket[HeldMessage], has_returned: bool) -> None:
         self._in_pool.pop(ticket, None)
@@ -282,6 +306,8 @@ class WaitingRoom:
             elif now > since + UNUSED_MAX_S and pool_result(request) is None and not ticket.run:
                 self._take_ticket_back(ticket, request)
         self._start_late_runs()
+        self._leave_cancelled_queues()
+        self._share_backlog()
         with self._talking_to_broker():
             self._requeue(_REQUEUED_PER_TICK)
             if now >= self._swept_at + min(_SWEEP_S, self._messages.renew_after_s):
@@ -302,10 +328,20 @@ class WaitingRoom:
         late = [
             call for call, deadline in self._deadlines.items() if deadline < soon and call.since < arrived_by
         ]
-        self._lines.remove(late)
-        for call in late:
-            if call in self._waiting and self._leaves_for_pool(call):
-                self._to_pool(call.message.request)
+        self._start_without_ticket(late)
+
+    def _leave_cancelled_queues(self) -> None:
+        consumed = {queue.name for queue in self._worker.consumer.task_consumer.queues}
+        if cancelled := self._queues - consumed:
+            self._send_back([call for call in self._waiting if call.message.queue in cancelled])
+        self._queues = consumed
+
+    def _share_backlog(self) -> None:
+        """Leave some calls to other workers, if this one has fetched too many to keep their slots busy."""
+        if names := self._lines.take_underused(self._size):
+            calls = (call for call in self._waiting if call.name in names and not call.is_run)
+            surplus = [call for call in calls if self._messages.is_beyond_prefetch(call.message)]
+            self._send_back(surplus[len(surplus) // 2 :][-_SHARED_PER_TICK:])
 
     def _drop_revoked(self) -> None:
         """Let Celery end the calls that have expired or were revoked. It forgets a revoke after hours."""
@@ -344,10 +380,13 @@ class WaitingRoom:
             self._empty_lines()
 
     def _empty_lines(self) -> None:
-        self._lines.remove(self._waiting)
-        self._leaving |= dict.fromkeys(call.message for call in self._waiting)
-        self._waiting.clear()
-        self._deadlines.clear()
+        self._send_back(list(self._waiting))
+
+    def _send_back(self, calls: Sequence[WaitingCall[HeldMessage]]) -> None:
+        self._lines.remove(calls)
+        for call in calls:
+            self._stop_waiting(call)
+            self._leaving[call.message] = None
 
     def _requeue(self, most: int) -> None:
         for held in list(itertools.islice(self._leaving, most)):
@@ -358,12 +397,18 @@ class WaitingRoom:
     def _stop_waiting(self, call: WaitingCall[HeldMessage]) -> None:
         del self._waiting[call]
         self._deadlines.pop(call, None)
+        if self._by_id.get(key := _id_and_retry(call.message.request)) is call:
+            del self._by_id[key]
 
     def _forget(self, call: WaitingCall[HeldMessage]) -> None:
         logger.info("%s no longer waits in this worker", call.message.request)
         self._stop_waiting(call)
         self._messages.forget(call.message)
         _end(call.message.request)
+
+
+def _id_and_retry(request: Any) -> tuple[str, int]:
+    return request.id, int(request.request_dict.get("retries") or 0)
 
 
 def _end(request: Any) -> None:

@@ -73,6 +73,86 @@ def test_a_shutdown_hands_the_waiting_calls_back_while_a_body_still_runs(bench: 
     assert started(bench) == list(range(30))
 
 
+def test_a_cold_shutdown_hands_the_waiting_calls_back(bench: Bench) -> None:
+    worker = start(bench)
+    send(bench, range(30), bench.gate("first"))
+    wait_for_backlog(bench, 29)
+    worker.process.send_signal(signal.SIGQUIT)
+    worker.process.wait(PATIENCE_S)
+    with redis.Redis.from_url(bench.broker) as broker:
+        assert broker.llen("celery") == 29
+
+
+def test_a_cancelled_queue_gets_its_waiting_calls_back_and_other_queues_keep_theirs(bench: Bench) -> None:
+    start(bench, "-Q", "celery,other")
+    send(bench, range(1), gate := bench.gate("first"))
+    until(lambda: started(bench), "the first call runs")
+    send(bench, range(100, 120))
+    with bench.caller() as app, redis.Redis.from_url(bench.broker) as broker:
+        app.send_task("in_line", (1,), queue="other", ignore_result=True)
+        wait_for_backlog(bench, 21)
+        app.control.cancel_consumer("celery")
+        until(lambda: broker.llen("celery") == 20, "the calls are back in their queue")
+    gate.touch()
+    assert_each_ran_once_and_alone(bench, 2)
+
+
+def test_a_second_delivery_of_a_running_call_is_dropped(bench: Bench) -> None:
+    start(bench)
+    gate = bench.gate("first")
+    with bench.caller() as app:
+        call = app.send_task("in_line", (0, str(gate)), ignore_result=True)
+        until(lambda: started(bench), "the original runs")
+        send(bench, range(1, 4))
+        app.send_task("in_line", (0, str(gate)), task_id=call.id, ignore_result=True)
+    until(lambda: "second delivery" in bench.workers[0].log, "the duplicate is dropped")
+    gate.touch()
+    assert_each_ran_once_and_alone(bench, 4)
+
+
+def test_calls_that_have_waited_keep_to_celerys_rate_limit(bench: Bench) -> None:
+    worker = start(bench)
+    send(bench, range(5), gate := bench.gate("first"), task="throttled")
+    until(lambda: started(bench) and worker.log.count("] received") >= 5, "the worker has all calls")
+    # By then, Celery's rate has admitted each of them.
+    time.sleep(2.5)
+    gate.touch()
+    assert_each_ran_once_and_alone(bench, 5)
+    times = [line["at"] for line in bench.journal() if line["event"] == "started"]
+    assert times[4] - times[1] >= 1
+
+
+def test_a_pool_grows_for_the_calls_that_leave_their_lines(bench: Bench) -> None:
+    gate = bench.gate("first")
+    bench.store.pause()
+    try:
+        worker = start(bench, "--autoscale=3,1", AUTOSCALE_KEEPALIVE="3600")
+        send(bench, range(3), gate, task="by_number")
+        until(lambda: worker.log.count("] received") == 3, "the worker has all calls")
+    finally:
+        bench.store.resume()
+    until(lambda: len(started(bench)) == 3, "each call has a process")
+    gate.touch()
+
+
+def test_a_worker_that_cannot_fill_the_slots_shares_its_backlog(bench: Bench) -> None:
+    other, first, later = start(bench), bench.gate("first"), bench.gate("later")
+    send(bench, range(2), first, task="two_in_line")
+    until(lambda: len(started(bench)) == 2, "the slots are taken")
+    with bench.caller() as app:
+        app.control.cancel_consumer("celery")
+        until(lambda: "Canceling queue" in other.log, "the larger worker takes no calls")
+        start(bench, "-c", "1")
+        send(bench, range(2, 40), later, task="two_in_line")
+        wait_for_backlog(bench, 38)
+        app.control.add_consumer("celery")
+    first.touch()
+    until(lambda: len(started(bench)) == 4, "both slots are in use again")
+    later.touch()
+    until(lambda: len(bench.journal()) == 2 * 40, "all calls have finished")
+    assert sorted(started(bench)) == list(range(40))
+
+
 def test_calls_that_wait_only_for_the_pool_stay_in_the_broker_for_other_workers(bench: Bench) -> None:
     gate = bench.gate("first")
     send(bench, range(100), gate, task="by_number")
