@@ -101,7 +101,9 @@ def test_the_manuals_figures_are_those_of_the_benchmark(
     figures = (DOCS / "performance.md").read_text().partition("## Compared with")[2].partition("\n## ")[0]
     (line,) = (line for line in figures.splitlines() if claim in line)
     figure = re.compile(r" (\d(?:[\d.,]*\d)?)")
-    assert figure.findall(line) == [figure.findall(f" {cell}")[0] for cell in cells]
+    measured = [float(figure.findall(f" {cell}")[0]) for cell in cells]
+    # The rounds support no more than two digits.
+    assert figure.findall(line) == [f"{each:#.2g}".rstrip(".") for each in measured]
 
 
 def test_the_readmes_figures_are_the_manuals() -> None:
