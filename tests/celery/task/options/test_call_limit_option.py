@@ -12,6 +12,7 @@ from jobguard.celery.task.options import call_limits
 from jobguard.celery.task.options.call_limit_option import CallLimitOption, read_option
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.errors import ConfigurationError
+from tests.harness.celery_version import needs_celery
 
 if TYPE_CHECKING:
     from decimal import Decimal
@@ -52,6 +53,7 @@ def test_what_it_says(app: Celery) -> None:
     assert (said.at_most, said.window, said.wait, said.raises) == (1, 60, 5, True)
 
 
+@needs_celery(5, 6, "annotations that cannot be evaluated")
 @pytest.mark.parametrize("options", [{}, {"bind": True}, {"autoretry_for": (OSError,)}], ids=str)
 def test_an_annotation_may_be_known_only_to_type_checkers(app: Celery, options: dict[str, Any]) -> None:
     def refund(first: Any = None, /, *, customer: int, amount: Decimal | None = None) -> Decimal | None: ...
