@@ -34,6 +34,7 @@ from jobguard.runs.call_lines import UNUSED_MAX_S, Lines, Round, Ticket, Waiting
 from jobguard.runs.call_rates import QueueRoom
 from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.records.waiting_calls import CallBacklog, added_up
+from jobguard.system.clock import boottime
 
 logger = get_logger(__name__)
 
@@ -303,11 +304,12 @@ class WaitingRoom:
             if request not in worker_state.reserved_requests:
                 del self._in_pool[ticket]
                 self._lines.forget(ticket)
-            elif now > since + UNUSED_MAX_S and pool_result(request) is None and not ticket.run:
+            elif now > since + UNUSED_MAX_S and pool_result(request) is None:
                 self._take_ticket_back(ticket, request)
         self._start_late_runs()
         self._leave_cancelled_queues()
         self._share_backlog()
+        self._hand_on_without_store(now)
         with self._talking_to_broker():
             self._requeue(_REQUEUED_PER_TICK)
             if now >= self._swept_at + min(_SWEEP_S, self._messages.renew_after_s):
@@ -342,6 +344,15 @@ class WaitingRoom:
             calls = (call for call in self._waiting if call.name in names and not call.is_run)
             surplus = [call for call in calls if self._messages.is_beyond_prefetch(call.message)]
             self._send_back(surplus[len(surplus) // 2 :][-_SHARED_PER_TICK:])
+
+    def _hand_on_without_store(self, now: float) -> None:
+        """Give other workers a try after a long outage, because perhaps only this one is cut off."""
+        patience_s = self._shared.settings.claim_timeout
+        if boottime() > self._shared.lease.answer_due_at + patience_s:
+            # The pool process hands a run on, as it does with any run that it cannot claim.
+            self._start_without_ticket([call for call in self._waiting if call.is_run])
+            overdue = itertools.takewhile(lambda call: call.since < now - patience_s, self._waiting)
+            self._send_back(list(itertools.islice(overdue, _SHARED_PER_TICK)))
 
     def _drop_revoked(self) -> None:
         """Let Celery end the calls that have expired or were revoked. It forgets a revoke after hours."""

@@ -4,6 +4,7 @@ import os
 import signal
 import time
 from bisect import bisect_left
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Verdict
 from tests.harness import redis_broker
 from tests.harness.ports import free_ports
+from tests.harness.proxy import Proxy
 from tests.harness.stores import Node
 from tests.harness.workers import PATIENCE_S, Bench, WorkerProcess, until
 
@@ -195,6 +197,33 @@ def test_waiting_calls_outlast_a_store_outage(bench: Bench) -> None:
     finally:
         bench.store.resume()
     assert_each_ran_once_and_alone(bench, 20)
+
+
+def test_a_worker_that_alone_lacks_the_store_leaves_its_calls_and_runs_to_another(bench: Bench) -> None:
+    with closing(Proxy(bench.store.url)) as proxy:
+        cut_off = start(bench, TEST_STORE=proxy.url, TEST_TTL="3", TEST_CLAIM_TIMEOUT="1")
+        proxy.freeze()
+        send(bench, range(3))
+        bench.send(run := bench.plan("nightly", "in_line"), "in_line", 1, 3)
+        until(lambda: cut_off.log.count("] received") >= 4, "the worker has all messages")
+        start(bench)
+        assert bench.verdict(run).verdict is Verdict.RAN
+        until(lambda: len(bench.journal()) >= 2 * 4, "all calls have finished")
+    assert sorted(started(bench)) == [0, 1, 2, 3]
+
+
+def test_a_run_that_waits_for_a_busy_pool_leaves_its_slot_to_other_workers(bench: Bench) -> None:
+    start(bench, "-c", "1")
+    send(bench, range(7, 8), gate := bench.gate("export"), task="by_number")
+    until(lambda: started(bench), "the only process is busy")
+    bench.send(run := bench.plan("nightly", "in_line"), "in_line", 1, 0)
+    until(lambda: bench.workers[0].log.count("] received") == 2, "the busy worker has the run")
+    start(bench, "-Q", "other")
+    with bench.caller() as app:
+        assert app.send_task("in_line", (1,), queue="other").get(PATIENCE_S) == 1
+    gate.touch()
+    assert bench.verdict(run).verdict is Verdict.RAN
+    assert started(bench) == [7, 1, 0]
 
 
 def test_waiting_calls_return_at_once_after_a_restart_of_the_broker(
