@@ -105,6 +105,7 @@ class Operator:
             "again.preview": self.world.random.choice(({"job": ids["schedules"]}, {"run": run})),
             "api.schedules.preview_backfill": window,
             "config.show": {"key": "batch"},
+            "config_group.show": {"prefix": "db"},
             "search.show": {"q": self.world.random.choice(("o", job, "w1"))},
         }
         cause = next((each.cause for each in observe.overview(self.world.client).attention), "gone")
