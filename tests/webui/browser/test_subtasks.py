@@ -35,4 +35,5 @@ def test_an_operator_stops_the_waiting_for_subtasks(
         assert (overflow(tab), violations(tab)) == ([], [])
     tab.get_by_label("Reason").fill("the mail server is gone")
     tab.get_by_role("button", name="Stop this run").click()
-    expect(tab.locator("#run .badge")).to_have_text("stopped")
+    # The second badge comes from the jobs' health, which may need one refresh of the page.
+    expect(tab.locator("#run .badge")).to_have_text(["stopped", "undone work"])
