@@ -73,6 +73,8 @@ def test_its_procfile_and_its_release_step(
         succeeds(START)
         eventually(lambda: answers(f"{site}/jobs/"), 180, "the web UI answers")
         assert browser.post(f"{site}/orders").status_code == 201
+        # A digest counts the orders before the whole second for which it is planned.
+        database.execute("""UPDATE "order" SET placed = placed - interval '1 minute'""")
         eventually(lambda: shell.run("jobguard trigger digest")[0] == 0, 180, "a beat has the job")
         eventually(lambda: shell.says("jobguard runs list", ["Ran on celery@"]), 180, "the digest runs")
         assert database.execute("SELECT orders FROM digest").fetchall() == [(1,)]
