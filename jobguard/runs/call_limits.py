@@ -66,6 +66,8 @@ class QueuedCall(Record, frozen=True, kw_only=True):
     most: int = 1
     # This is the planned time of the run that has sent the call. It is None if that is not known.
     sent_by: datetime | None = None
+    # The entry is or was a ticket: see call_lines.py.
+    has_line: bool = False
 
     @property
     def holder(self) -> str:

@@ -37,6 +37,9 @@ PASSES_ON_S = 2.0
 UNUSED_MAX_S = 1.0
 """A slot that a busy pool has not used for this long is left to other workers."""
 
+RUN_HOLDS_MAX_S = 5.0
+"""A scheduled run needs a slot and a pool process. It holds one this long while it awaits the other."""
+
 # A queue is read again after a share of the time since it last moved.
 _PAUSE_SHARE = 0.05
 _PAUSE_MIN_S = 1 / 64
@@ -73,6 +76,10 @@ class Ticket[M]:
     run: WaitingCall[M] | None
     granted_at: float = math.inf
     passes_on: bool = False
+
+    @property
+    def unused_max_s(self) -> float:
+        return RUN_HOLDS_MAX_S if self.run else UNUSED_MAX_S
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,6 +47,7 @@ from jobguard.celery.task.options.postponing import POSTPONED, has_met_outage, p
 from jobguard.celery.task.pool.pool_process import HOST, PoolProcess
 from jobguard.celery.task.pool.shared_files import NOT_SPARED, Activity, Rival, Sparing, WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
+from jobguard.celery.task.time_limit import time_limit_s
 from jobguard.errors import (
     JobguardError,
     LeaseNotFound,
@@ -59,6 +60,7 @@ from jobguard.errors import (
 from jobguard.locking.lock_queue import RECORD_TURN_S, SHORT_WAIT_S, wait_in_queue
 from jobguard.runs import call_limits, lock_leases
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed, QueuedCall, QueuedTurn, TurnQueue
+from jobguard.runs.call_lines import RUN_HOLDS_MAX_S
 from jobguard.runs.keys import Occurrence, stamp, task_id
 from jobguard.runs.periods import is_by_operator, is_other_work
 from jobguard.runs.records.header import HEADER, read_header
@@ -79,6 +81,7 @@ _FOREVER = datetime.max.replace(tzinfo=UTC)
 _OVERDUE_S = 2.0
 _AFTER_OTHER_WORK_S = 5.0
 _AFTER_FULL_S = 1.0
+_SHARE_OF_TIME_LIMIT = 0.1
 
 
 def _growing_pauses() -> Iterator[float]:
@@ -142,13 +145,14 @@ class LimitedCall:
         began = time.monotonic()
         pauses = _growing_pauses()
         old_completion = 0
+        wait_s = self.option.wait
         # An earlier delivery of this call may stay in the queue until its lease expires.
         longest_s = settings.claim_timeout + settings.session_ttl
         while True:
             lease = self.process.lease_to_claim_on(time.monotonic() + settings.claim_timeout)
-            line = self._enter(lease, old_completion)
+            line = self._enter(lease, old_completion, waits=wait_s > 0)
             if line and line.ours:
-                line = self._wait(line, line.ours, lease, began + self.option.wait)
+                line = self._wait(line, line.ours, lease, began + wait_s)
             if line is None:
                 # The worker's lease or this call's entry is gone, so enter again.
                 time.sleep(next(pauses))
@@ -169,9 +173,27 @@ class LimitedCall:
                 continue
             is_full = len(line.turns) >= self.option.at_most
             is_taken_by_others = is_full and not self._follows_itself(line, lease)
+            if is_taken_by_others and not wait_s and (wait_s := self._wait_behind_lines_s(line)):
+                continue
             if is_taken_by_others or time.monotonic() >= began + longest_s:
                 self._give_up(line.turns)
             time.sleep(next(pauses))
+
+    def _wait_behind_lines_s(self, line: TurnQueue) -> float:
+        """Return how long a scheduled run without a ticket stands in a full queue, before it comes again.
+
+        The workers' lines leave no gap between their calls, but they make way for a run that they can see.
+        """
+        has_lines = any(call.turn and call.turn.has_line for call in line.turns)
+        if self.unscheduled or not (self.option.postpones and has_lines):
+            return 0.0
+        wait_s = min(
+            RUN_HOLDS_MAX_S, _SHARE_OF_TIME_LIMIT * (time_limit_s(self.task, self.request) or math.inf)
+        )
+        header = read_header(getattr(self.request, HEADER, None))
+        if header and header.deadline:
+            wait_s = min(wait_s, header.deadline - self.process.client.store_time().timestamp())
+        return max(wait_s, 0.0)
 
     def count_start(self) -> None:
         """Return when the rate lets the body start. Raises Ignore or Reject if the call comes again later."""
@@ -186,7 +208,7 @@ class LimitedCall:
             self._come_again(f"{self.name} has used its {limit.at_most} starts in {limit.per_s:g} s", after_s)
             time.sleep(_PAUSE_MAX_S)
 
-    def _enter(self, lease: WorkerLease, old_completion: int) -> TurnQueue | None:
+    def _enter(self, lease: WorkerLease, old_completion: int, *, waits: bool) -> TurnQueue | None:
         """Enter the queue for the key. Returns the queue, or None if the worker's lease has expired.
 
         With the option `once`, the record of the last completed call keeps others out for some time. When
@@ -202,7 +224,7 @@ class LimitedCall:
         place = process.keys.turn(self.name, lease.id, self.nonce)
         has_ticket = (ticket := ticket_of(self.request)) and ticket.place == place
         # Look first, because the entry of a call that will not wait would be in the way of other calls.
-        if option.at_most > 1 and not option.wait and not has_ticket:
+        if option.at_most > 1 and not waits and not has_ticket:
             line = self._look(lease)
             if len(line.turns) >= option.at_most:
                 return line
@@ -210,7 +232,7 @@ class LimitedCall:
             process.keys,
             self._turn(),
             lease=lease.id,
-            only_if_free=option.at_most == 1 and not option.wait,
+            only_if_free=option.at_most == 1 and not waits,
             old_completion=old_completion if self.is_once else None,
             within=self.within,
             lock_lease=0 if self.within else lease.lock_lease,
@@ -241,6 +263,7 @@ class LimitedCall:
             r=self.r,
             most=self.option.at_most,
             sent_by=sender.nominal if sender else None,
+            has_line=ticket_of(self.request) is not None,
         )
 
     def _look(self, lease: WorkerLease) -> TurnQueue:

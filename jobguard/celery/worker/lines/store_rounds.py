@@ -29,7 +29,13 @@ class StoreRounds:
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
         self._worker = QueuedCall(
-            name="", host=HOST, pid=os.getpid(), nonce="", since=datetime.now(UTC), worker=shared.name
+            name="",
+            host=HOST,
+            pid=os.getpid(),
+            nonce="",
+            since=datetime.now(UTC),
+            worker=shared.name,
+            has_line=True,
         )
         self._answers: deque[Callable[[], None]] = deque()
         # Before kombu 5.7, `hub.call_soon` does not wake the event loop.

@@ -30,7 +30,7 @@ from jobguard.celery.task.options.call_limit_option import CallLimitOption
 from jobguard.celery.worker.lines.held_messages import HeldMessage, HeldMessages
 from jobguard.celery.worker.lines.store_rounds import StoreRounds
 from jobguard.celery.worker.shared import Shared
-from jobguard.runs.call_lines import UNUSED_MAX_S, Lines, Round, Ticket, WaitingCall
+from jobguard.runs.call_lines import Lines, Round, Ticket, WaitingCall
 from jobguard.runs.call_rates import QueueRoom
 from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.records.waiting_calls import CallBacklog, added_up
@@ -304,7 +304,7 @@ class WaitingRoom:
             if request not in worker_state.reserved_requests:
                 del self._in_pool[ticket]
                 self._lines.forget(ticket)
-            elif now > since + UNUSED_MAX_S and pool_result(request) is None:
+            elif now > since + ticket.unused_max_s and pool_result(request) is None:
                 self._take_ticket_back(ticket, request)
         self._start_late_runs()
         self._leave_cancelled_queues()

@@ -75,9 +75,12 @@ def call(process: PoolProcess, option: dict[str, Any], *, task_id: str = "ours",
     )
 
 
-def stands(stage: Stage, task_id: str, ttl: float) -> call_limits.QueuedTurn:
+def stands(stage: Stage, task_id: str, ttl: float, *, has_line: bool = False) -> call_limits.QueuedTurn:
     """Put another worker's call in line, on a lease of its own."""
-    turn = QueuedCall(name=NAME, host="h", pid=1, nonce="other", since=datetime.now(UTC), task_id=task_id)
+    now = datetime.now(UTC)
+    turn = QueuedCall(
+        name=NAME, host="h", pid=1, nonce="other", since=now, task_id=task_id, has_line=has_line
+    )
     step = call_limits.enter(stage.keys, turn, lease=stage.client.grant(ttl).id, only_if_free=False)
     ours = send(stage.client, step).ours
     assert ours is not None
@@ -305,6 +308,41 @@ def test_a_scheduled_run_waits_for_its_own_earlier_delivery(
     leaving.start()
     assert isinstance(again.take(), HeldKey)
     leaving.join()
+
+
+def limited_run(process: PoolProcess, at_most: int = 1, **fields: float) -> LimitedCall:
+    run = replace(call(process, {"limit": ["customer"], "at_most": at_most}), unscheduled=False)
+    occurrence = Occurrence("job", datetime.now(UTC))
+    setattr(run.request, HEADER, header(process.keys.namespace, occurrence, 1, "skip", **fields))
+    return run
+
+
+@pytest.mark.parametrize("at_most", [1, 2])
+def test_a_run_without_a_ticket_stands_in_the_queue_behind_a_line(
+    stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch, at_most: int
+) -> None:
+    """A line leaves no gap between its calls, so a run that only asked would never get a slot."""
+    monkeypatch.setattr(in_worker, "RUN_HOLDS_MAX_S", 600)
+    before, *_ = [stands(stage, f"before-{n}", ttl=600, has_line=True) for n in range(at_most)]
+    look = call_limits.look(stage.keys, NAME, before.key)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(limited_run(process, at_most).take)
+        until(lambda: waiting.done() or len(send(stage.client, look).turns) > at_most, "it has asked")
+        stage.client.delete(before.key)
+        assert isinstance(waiting.result(60), HeldKey)
+
+
+@pytest.mark.parametrize("why", ["no line", "long call", "time limit", "deadline"])
+def test_a_run_without_a_ticket_does_not_block_its_process_for_long(
+    stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
+    monkeypatch.setattr(in_worker, "RUN_HOLDS_MAX_S", 0.1 if why == "long call" else 3600)
+    before = stands(stage, "before", ttl=3600, has_line=why != "no line")
+    run = limited_run(process, deadline=time.time() if why == "deadline" else 0.0)
+    run.request.timelimit = (1 if why == "time limit" else None, None)
+    with pytest.raises(Reject, match="is held by h pid 1"):
+        run.take()
+    assert len(send(stage.client, call_limits.look(stage.keys, NAME, before.key)).turns) == 1
 
 
 @pytest.mark.covers("O2")

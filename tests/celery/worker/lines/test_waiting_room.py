@@ -226,6 +226,19 @@ def test_a_run_that_waits_for_a_busy_pool_leaves_its_slot_to_other_workers(bench
     assert started(bench) == [7, 1, 0]
 
 
+def test_a_run_on_a_worker_without_lines_gets_a_place_in_the_queue(bench: Bench) -> None:
+    start(bench, "-Q", "bulk")
+    with bench.caller() as app:
+        app.send_task("in_line", (7, str(gate := bench.gate("import"))), queue="bulk", ignore_result=True)
+    until(lambda: started(bench), "a call from a line has the slot")
+    start(bench, "-P", "threads")
+    bench.send(run := bench.plan("nightly", "in_line"), "in_line", 1, 0)
+    until(lambda: len(bench.client.prefix(bench.keys.prefix("locks")).kvs) == 2, "the run is in the queue")
+    gate.touch()
+    assert bench.verdict(run).verdict is Verdict.RAN
+    assert started(bench) == [7, 0]
+
+
 def test_waiting_calls_return_at_once_after_a_restart_of_the_broker(
     tmp_path: Path, store: Node, redis_url: str
 ) -> None:
