@@ -249,7 +249,17 @@ def changed(before: Definition, rng: random.Random, now: datetime) -> Definition
         new["zone"] = rng.choice(ZONES)
     if rng.random() < 0.3:
         new["until"] = rng.choice([None, now + rng.randrange(20, 90) * DAY])
-    return Definition(**new)
+    after = Definition(**new)
+    return after if has_a_day_left(after, now) else Definition(**new | {"until": None})
+
+
+def has_a_day_left(definition: Definition, now: datetime) -> bool:
+    """Whether a run is due before the end date, in any zone. An edit that leaves none is refused."""
+    if definition.until is None:
+        return True
+    own_days = filter(DAYS[definition.cron.split(maxsplit=2)[2]], ALL_DAYS)
+    days = filter(None, (rolled(day, definition) for day in own_days))
+    return any(now.date() + DAY < day < definition.until.date() - DAY for day in days)
 
 
 def play(team: Team, seed: int) -> None:
