@@ -24,6 +24,7 @@ NodeFault = Callable[[Node], Lasting]
 
 _TWO_HOURS_S = 7200
 _RERUNS = 3
+_CLAIM_ARRIVES_S = 0.3
 
 # --- the store ------------------------------------------------------------------------------------
 
@@ -356,6 +357,12 @@ def long_job_kills_worker(site: Site) -> Iterator[None]:
     def kill_each_attempt() -> None:
         nonlocal ended
         if (started := sum(start.job == LONG for start in site.ledger("starts"))) > ended:
+            with frozen(site.worker):
+                time.sleep(_CLAIM_ARRIVES_S)
+                # Another job's lost run would be a second incident, which ends before this one's repair.
+                if site.claimed_jobs() - {LONG}:
+                    return
+                site.worker.send(signal.SIGKILL, children=True)
             ended = started
             site.worker.kill()
             site.worker.ensure()

@@ -233,6 +233,11 @@ class Site:
         first = decode(min(contenders, key=lambda kv: kv.create_revision).value, Contender)
         return next(beat for beat in self.beats if beat.pid == first.pid)
 
+    def claimed_jobs(self) -> set[str]:
+        with Client(self.servers.store_urls()) as client:
+            keys = Keys(client.namespace)
+            return {keys.parts(kv.key)[1] for kv in client.prefix(keys.prefix("active")).kvs}
+
     def ledger(self, page: str) -> list[Entry]:
         path = self.folder / page
         # The last line may be half written.
