@@ -195,6 +195,9 @@ class Keys:
     def sending(self, occurrence: Occurrence) -> bytes:
         return self.key("sending", occurrence.job, occurrence.stamp)
 
+    def sending_fence(self) -> bytes:
+        return self.key("sending-fence")
+
     def late_finish(self, occurrence: Occurrence, nonce: str) -> bytes:
         return self.key("late-finishes", occurrence.job, occurrence.stamp, nonce)
 

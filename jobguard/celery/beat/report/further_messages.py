@@ -20,9 +20,8 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.schedule.job import ScheduledJob, occurrence_text
 from jobguard.celery.beat.send.sending import RunToSend
 from jobguard.client import Client
-from jobguard.errors import JobguardError
-from jobguard.etcd.txn import compare_mod, delete_op, put_op
-from jobguard.etcd.wire import RequestOp
+from jobguard.errors import JobguardError, OutcomeUnknown
+from jobguard.etcd.txn import compare_mod, delete_op, get_op, put_op, ranges_read
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.subtasks import Cause, Origin, Series, Subtask
@@ -37,7 +36,7 @@ _LEFT_BEHIND = (
     "it went to another server of the broker, from which no worker had taken the run's first message"
 )
 _INTERRUPTED = "it ended while it was sending, so any number of the run's further messages may be missing"
-# The messages wait this long for a store that does not answer, and then leave without a mark.
+# The messages wait this long for an answer of the store, and then leave without a mark.
 _MARK_S = 1.0
 
 MARKS_LOOK_S = 60.0
@@ -85,6 +84,8 @@ class FurtherMessages:
         # These are the keys of our marks, and of those that could not be deleted yet.
         self._marked: set[bytes] = set()
         self._outdated: deque[bytes] = deque(maxlen=_WAITING_MAX)
+        # The store has not answered the writes of these marks. A frozen node may pass them on much later.
+        self._unanswered: set[bytes] = set()
         self._waiting: deque[_Noted] = deque(maxlen=_WAITING_MAX)
         # By job, this has its latest run with further messages, their number, and the server that has them.
         self._latest: dict[str, tuple[Occurrence, int, str]] = {}
@@ -99,24 +100,32 @@ class FurtherMessages:
         # No failure is tolerated, because the number of missing messages will not be known.
         origin = Origin(ns=self._keys.namespace, job=run.job, nominal=run.stamp)
         sending = Sending(origin=origin, task=message.job.task, since=self.client.store_time())
-        self._write_briefly(put_op(key, encode(sending)))
+        fence = self._keys.sending_fence()
+        try:
+            (seen,) = ranges_read(self.client.txn(success=[get_op(fence)], timeout=_MARK_S))
+            is_unchanged = compare_mod(fence, seen[0].mod_revision if seen else 0)
+            self.client.txn([is_unchanged], [put_op(key, encode(sending))], timeout=_MARK_S)
+        except JobguardError as error:
+            if isinstance(error, OutcomeUnknown):
+                self._unanswered.add(key)
+            logger.info("jobguard: the mark of a run with several messages is not written: %s", error)
 
     def unmark(self, run: Occurrence) -> None:
         """Call this when the scheduler has tried all messages of a run."""
-        if (key := self._keys.sending(run)) in self._marked:
+        if self.client and (key := self._keys.sending(run)) in self._marked:
             # Do not leave this to the service, because a deploy may stop the beat at once.
-            if not self._write_briefly(delete_op(key)):
+            try:
+                self._delete_mark(self.client, key, _MARK_S)
+            except JobguardError as error:
+                logger.info("jobguard: the mark of a run with several messages is deleted later: %s", error)
                 self._outdated.append(key)
             self._marked.discard(key)
 
-    def _write_briefly(self, write: RequestOp) -> bool:
-        assert self.client
-        try:
-            self.client.txn(success=[write], timeout=_MARK_S)
-        except JobguardError as error:
-            logger.info("jobguard: the mark of a run with several messages is not written: %s", error)
-            return False
-        return True
+    def _delete_mark(self, client: Client, key: bytes, timeout: float | None = None) -> None:
+        """Delete a mark. If its write is still on its way, change the fence, so that the store refuses it."""
+        fencing = [put_op(self._keys.sending_fence(), b'{"v":1}')] if key in self._unanswered else []
+        client.txn(success=[delete_op(key), *fencing], timeout=timeout)
+        self._unanswered.discard(key)
 
     def report_interrupted(self, client: Client) -> None:
         """Turn each mark that another beat has left into a failure of its run."""
@@ -163,7 +172,7 @@ class FurtherMessages:
 
     def store(self, client: Client) -> None:
         while self._outdated:
-            client.delete(self._outdated[0])
+            self._delete_mark(client, self._outdated[0])
             self._outdated.popleft()
         while self._waiting and self._store(client, self._waiting[0]):
             self._waiting.popleft()

@@ -5,6 +5,7 @@ import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from itertools import count, pairwise
 from types import SimpleNamespace
 from typing import Any
@@ -23,7 +24,7 @@ from jobguard.celery.beat.send.producers import PATIENCE_S, Producers
 from jobguard.celery.beat.send.sending import RunToSend, SendResult, Sent
 from jobguard.celery.broker_link import BROKER_ANSWER_S, BrokerLink
 from jobguard.celery.kept_scheduler.kept_jobs import _send
-from jobguard.errors import Unavailable
+from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.observe.problems import Kind
 from jobguard.runs.records.header import header
 from jobguard.system.beat_pulse import STALLED_S
@@ -307,7 +308,7 @@ def test_the_next_leader_reports_a_run_whose_beat_has_ended_between_two_tenants(
     assert not stage.client.prefix(stage.keys.prefix("sending")).kvs
 
 
-@pytest.mark.parametrize("failed_write", [0, 1], ids=["the mark", "its deletion"])
+@pytest.mark.parametrize("failed_write", [0, 1, 2], ids=["the fence", "the mark", "its deletion"])
 def test_a_store_that_does_not_answer_stops_no_message_and_causes_no_report(
     send: Send, broker: Broker, stage: Stage, failed_write: int
 ) -> None:
@@ -323,6 +324,37 @@ def test_a_store_that_does_not_answer_stops_no_message_and_causes_no_report(
         assert send(1)
     assert broker.queued == TENANTS
     assert not stage.client.prefix(stage.keys.prefix()).kvs
+
+
+def test_a_mark_that_arrives_after_its_deletion_causes_no_report(
+    send: Send, broker: Broker, stage: Stage
+) -> None:
+    """A frozen node passes its requests on when it thaws. Later runs must still get their marks."""
+    leader = stage.term(job(every_s=3600))
+    held_up: list[Callable[[], object]] = []
+    txn = stage.client.txn
+
+    def freezing_at_the_mark(compare: Any = (), success: Any = (), **how: Any) -> Any:
+        if not held_up and any(op.request_put for op in success):
+            held_up.append(partial(txn, compare, success))
+            raise OutcomeUnknown("timed out")
+        return txn(compare, success, **how)
+
+    stage.at(3600)
+    leader.plan_due()
+    finish(stage, stage.claim(60))
+    with patch.object(stage.client, "txn", freezing_at_the_mark):
+        assert send(60)
+    assert broker.queued == TENANTS
+    (thaw,) = held_up
+    thaw()
+    next_leader_looks(stage, 3720)
+    assert not failures(stage)
+
+    broker.beat_ends_at = "west"
+    with pytest.raises(SystemExit):
+        send(120)
+    assert stage.client.prefix(stage.keys.prefix("sending")).kvs
 
 
 def test_a_run_that_sends_all_its_messages_leaves_nothing(send: Send, broker: Broker, stage: Stage) -> None:
