@@ -15,6 +15,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.task.pool.pool_process import HOST
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError
+from jobguard.etcd.txn import compare_mod, get_op, keys_read, put_op
 from jobguard.runs.call_limits import QueuedCall
 from jobguard.runs.call_lines import Round
 from jobguard.runs.call_rates import QueueRoom
@@ -43,13 +44,15 @@ class StoreRounds:
         self._has_failed = False
         self._backlogs: tuple[CallBacklog, ...] = ()
         self._published: tuple[int, tuple[CallBacklog, ...]] = 0, ()
+        self._may_be_shown = False
+        self._revision = 0
         self._is_publishing = False
         self._thread = BackgroundWork("lines")
         self._thread.start()
 
     @property
     def shows_calls(self) -> bool:
-        return bool(self._backlogs or self._published[1])
+        return bool(self._backlogs) or self._may_be_shown
 
     def answer_in(self, hub: Any) -> None:
         hub.add_reader(self._bell.fileno(), self._deliver)
@@ -94,19 +97,29 @@ class StoreRounds:
                     self._ringer.send(b".", socket.MSG_DONTWAIT)
 
     def _publish(self) -> float | None:
-        shared = self._shared
-        lease = shared.lease.id
+        lease = self._shared.lease.id
         backlogs = self._backlogs
         try:
-            if lease and backlogs:
-                shared.client.put(
-                    shared.keys.waiting_calls(lease), encode(WaitingCalls(backlogs=backlogs)), lease=lease
-                )
-            elif lease and self._published[1]:
-                shared.client.delete(shared.keys.waiting_calls(lease))
+            if lease and (backlogs or self._may_be_shown) and not self._write(lease, backlogs):
+                return 0.0
         except JobguardError as error:
             logger.debug("jobguard: the number of waiting calls is out of date: %s", error)
             return AGAIN_S
         self._published = lease, backlogs
+        self._may_be_shown = bool(backlogs)
         self._is_publishing = False
         return None
+
+    def _write(self, lease: int, backlogs: tuple[CallBacklog, ...]) -> bool:
+        """Replace the record that was seen last. Returns False if the store has another.
+
+        A write without an answer may arrive much later, and must fail then. So the key stays, also if empty.
+        """
+        self._may_be_shown = True
+        key = self._shared.keys.waiting_calls(lease)
+        put = put_op(key, encode(WaitingCalls(backlogs=backlogs)), lease)
+        read = get_op(key)
+        answer = self._shared.client.txn([compare_mod(key, self._revision)], [put, read], [read])
+        stored = keys_read(answer)[-1]
+        self._revision = stored.mod_revision if stored else 0
+        return answer.succeeded
