@@ -21,7 +21,7 @@ from jobguard.celery.beat.schedule.job import ScheduledJob, occurrence_text
 from jobguard.celery.beat.send.sending import RunToSend
 from jobguard.client import Client
 from jobguard.errors import JobguardError, OutcomeUnknown
-from jobguard.etcd.txn import compare_mod, delete_op, get_op, put_op, ranges_read
+from jobguard.etcd.txn import compare_mod, delete_op, get_op, keys_read, put_op
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.subtasks import Cause, Origin, Series, Subtask
@@ -102,8 +102,8 @@ class FurtherMessages:
         sending = Sending(origin=origin, task=message.job.task, since=self.client.store_time())
         fence = self._keys.sending_fence()
         try:
-            (seen,) = ranges_read(self.client.txn(success=[get_op(fence)], timeout=_MARK_S))
-            is_unchanged = compare_mod(fence, seen[0].mod_revision if seen else 0)
+            (seen,) = keys_read(self.client.txn(success=[get_op(fence)], timeout=_MARK_S))
+            is_unchanged = compare_mod(fence, seen.mod_revision if seen else 0)
             self.client.txn([is_unchanged], [put_op(key, encode(sending))], timeout=_MARK_S)
         except JobguardError as error:
             if isinstance(error, OutcomeUnknown):

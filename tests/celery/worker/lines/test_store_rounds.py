@@ -1,4 +1,4 @@
-"""What a worker shows of its waiting calls, when the store does not answer a write."""
+"""A worker reports its waiting calls to the store. A report that times out must not stay on the pages."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime
